@@ -1,8 +1,8 @@
 //! Benchmarks policy evaluation against ten identity policies and one bucket policy. Each policy
 //! has ten statements.
 //!
-//! `cargo bench -p tenfour-access` prints the nanoseconds that it takes to make one decision, and
-//! to build one request context.
+//! `cargo bench -p tenfour-access` prints the time, in nanoseconds, to make one authorization
+//! decision and to build one request context.
 
 use std::hint::black_box;
 use std::sync::Arc;
@@ -31,7 +31,8 @@ fn main() {
         r#""Resource": "arn:aws:s3:::*/home/${aws:username}/N/*", "Condition": {"IpAddress": {"aws:SourceIp": "10.0.0.0/8"}}"#,
         r#""Resource": "arn:aws:s3:::data/*", "Condition": {"StringLike": {"aws:UserAgent": "*Boto*"}, "Bool": {"aws:SecureTransport": "true"}}"#,
     );
-    // All statements match the user's home prefix, so only their conditions distinguish them.
+    // The resource of every statement matches the user's home prefix, so only the conditions rule
+    // statements out.
     let home_dir_policies = build_policies(
         r#""Resource": "arn:aws:s3:::*/home/${aws:username}/*", "Condition": {"StringEquals": {"s3:ExistingObjectTag/set": "N"}}"#,
         r#""Resource": "arn:aws:s3:::data/home/${aws:username}/*""#,

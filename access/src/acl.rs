@@ -61,8 +61,8 @@ const GROUP_URIS: [(Group, &str); 3] = [
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Grantee {
-    /// A user, identified by canonical id, which is the access key id recorded as the owner of the
-    /// user's buckets.
+    /// A user, identified by canonical id. That id is the user's first access key id, and is also
+    /// recorded as the owner of the user's buckets.
     User(String),
     Group(Group),
 }
@@ -209,8 +209,8 @@ impl Acl {
         self.grants.iter().any(|grant| grant.grantee.is_public())
     }
 
-    /// If the ACL allows the requester to perform `action`, returns the reason. A requester without
-    /// a `canonical_id` can match only grants to groups.
+    /// Returns the reason why the ACL allows the requester to perform `action`, or `None` if it
+    /// does not. A requester without a `canonical_id` can match only grants to groups.
     pub fn allow_reason(
         &self,
         resource: AclResource,
@@ -245,7 +245,7 @@ impl Acl {
     }
 
     /// Serializes the grants for storage with the bucket or object. Returns `None` for the default
-    /// ACL.
+    /// ACL, whose only grant gives the owner full control.
     pub fn to_text(&self) -> Option<String> {
         let is_default = self.grants == [full_control_grant(&self.owner)];
         // Serializing strings and enum variants cannot fail.

@@ -47,7 +47,8 @@ pub enum AclError {
     /// A malformed ACL header.
     #[error("Argument format not recognized")]
     InvalidHeader,
-    /// The grantee is given as an email address, which tenfour does not store for users.
+    /// The grantee is given as an email address. tenfour stores no email addresses, so it cannot
+    /// resolve one to a user.
     #[error("The email address you provided does not match any account on record.")]
     UnresolvableEmail,
     #[error("Invalid id")]
@@ -180,7 +181,7 @@ impl RequestedAcl {
                 add_grant(Grantee::Group(Group::LogDelivery), Permission::Write);
                 add_grant(Grantee::Group(Group::LogDelivery), Permission::ReadAcp);
             }
-            // These two canned ACLs add no grant to a bucket, as in S3. They also add none to an
+            // As in S3, these two canned ACLs add no grant when they are set on a bucket, or on an
             // object that already belongs to the bucket owner.
             BUCKET_OWNER_READ | BUCKET_OWNER_FULL_CONTROL
                 if resource == AclResource::Bucket || owner == bucket_owner => {}
@@ -196,8 +197,8 @@ impl RequestedAcl {
         Ok(acl)
     }
 
-    /// Whether the request results in the default object ACL. `is_bucket_owner` is true if the
-    /// writer owns the bucket.
+    /// Whether an object written with this ACL gets the default ACL, which grants only its owner
+    /// full control. `is_bucket_owner` is true if the writer owns the bucket.
     pub fn is_default(&self, is_bucket_owner: bool) -> bool {
         match self {
             Self::Unspecified => true,
@@ -310,7 +311,7 @@ impl AclControls {
         self.ownership != Ownership::BucketOwnerEnforced
     }
 
-    /// Validates the requested ACL of a bucket and returns it.
+    /// Validates the ACL requested for a bucket, and returns it as explicit grants.
     pub fn bucket_acl(&self, requested_acl: &RequestedAcl, owner: &str) -> Result<Acl, AclError> {
         self.validate(
             requested_acl,
@@ -319,7 +320,8 @@ impl AclControls {
         )
     }
 
-    /// Validates the requested ACL of an existing object and returns it. The owner does not change.
+    /// Validates the ACL requested for an existing object, and returns it as explicit grants. The
+    /// object's owner does not change.
     pub fn object_acl(
         &self,
         requested_acl: &RequestedAcl,
@@ -333,8 +335,8 @@ impl AclControls {
         )
     }
 
-    /// Returns the ACL and owner of a new object. Objects written anonymously belong to the bucket
-    /// owner.
+    /// Returns the ACL of a new object, including its owner. `writer` is the writer's canonical id;
+    /// if it is `None`, as for an anonymous write, the object belongs to the bucket owner.
     pub fn new_object_acl(
         &self,
         requested_acl: &RequestedAcl,
@@ -359,7 +361,8 @@ impl AclControls {
         bucket_owner: &str,
     ) -> Result<Acl, AclError> {
         if !self.acls_enabled() {
-            // With ACLs disabled, accept only requests that are equivalent to the default.
+            // With ACLs disabled, accept only a requested ACL that gives the bucket owner full
+            // control and grants nothing else.
             let is_default = match requested_acl {
                 RequestedAcl::Unspecified => true,
                 RequestedAcl::Canned(name) => {

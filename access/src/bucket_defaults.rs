@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 /// Key of the IAM document that stores the defaults.
 pub const DOCUMENT_NAME: &str = "defaults";
 
-/// Settings of a new bucket that apply unless the CreateBucket request specifies them.
+/// Default settings of a new bucket. Settings in the CreateBucket request override them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BucketDefaults {

@@ -3,7 +3,7 @@
 //! Names are case-insensitive. A name that ends in `/` is a prefix, to which a policy appends a tag
 //! key, as in `aws:PrincipalTag/team`.
 
-/// Keys that any request may have.
+/// Keys that can be present in a request for any action.
 const GENERAL_KEYS: &[&str] = &[
     "aws:CurrentTime",
     "aws:EpochTime",
@@ -91,9 +91,9 @@ const VERSION_ACTIONS: &[&str] = &[
     "s3:PutObjectVersionTagging",
 ];
 
-/// Keys that are supplied only for the listed actions. Other operations ignore the corresponding
-/// header or parameter. Supplying the key for them would let a client satisfy a condition with a
-/// header that has no effect.
+/// Keys that are present only in requests for the listed actions. Other operations ignore the
+/// corresponding header or parameter, so exposing the key there would let a client satisfy a
+/// condition with a header that has no effect.
 const ACTION_SPECIFIC_KEYS: &[(&str, &[&str])] = &[
     ("s3:ExistingObjectTag/", EXISTING_OBJECT_ACTIONS),
     ("s3:ObjectCreationOperation", PUT_OBJECT_ACTIONS),
@@ -239,10 +239,12 @@ const UNSUPPORTED_FEATURE_KEYS: &[&str] = &[
 /// tenfour does not support.
 const BUCKET_TAG_KEYS: &[&str] = &["aws:ResourceTag/", "s3:BucketTag/"];
 
-/// The web identity claims that a session exposes as condition keys, named `ISSUER:CLAIM`.
+/// The claims of a web identity token that the resulting session exposes as condition keys. Each
+/// key is named `ISSUER:CLAIM`.
 pub const SESSION_CLAIMS: [&str; 4] = ["sub", "aud", "oaud", "amr"];
 
-/// Key prefixes of AWS services. Any other prefix names an identity provider.
+/// Condition key prefixes (the part before the colon) that belong to AWS services. A key with any
+/// other prefix is treated as an identity provider's key.
 const SERVICE_PREFIXES: [&str; 5] = ["aws", "s3", "iam", "sts", "kms"];
 
 /// Describes which S3 requests supply a condition key.
@@ -305,13 +307,15 @@ pub fn availability(key: &str) -> Option<KeyAvailability> {
     }
 }
 
-/// Whether the key applies to a request whose main action is `action`.
+/// Returns false if `key` is specific to actions other than `action`, the request's main action.
+/// Returns true for all other keys.
 pub fn applies_to(key: &str, action: &str) -> bool {
     actions_for_key(key)
         .is_none_or(|actions| actions.iter().any(|name| name.eq_ignore_ascii_case(action)))
 }
 
-/// Returns the given actions, followed by their dependent actions.
+/// Returns the given actions, followed by the additional actions that `DEPENDENT_ACTIONS` lists for
+/// them.
 pub fn with_dependent_actions(
     actions: &'static [&'static str],
 ) -> impl Iterator<Item = &'static str> {
@@ -324,8 +328,8 @@ pub fn with_dependent_actions(
         .copied()
 }
 
-/// Converts a key to the form that policies store: in lower case, and without an issuer's trailing
-/// slash (`id.example/:sub` becomes `id.example:sub`).
+/// Converts a key to the form used in parsed policies: lower case, and without the trailing slash
+/// of an identity provider's name (`id.example/:sub` becomes `id.example:sub`).
 pub(crate) fn normalize(key: &str) -> Box<str> {
     let key = key.to_lowercase();
     if is_provider_key(&key) {

@@ -18,11 +18,11 @@ pub struct ApplicablePolicies<'a> {
     pub identity: &'a [Arc<NamedPolicy>],
     /// The permissions boundary, which limits what the identity policies can allow.
     pub boundary: Option<&'a NamedPolicy>,
-    /// Session policies. If there are any, one of them must allow the request.
+    /// Session policies. If there are any, at least one of them must allow the request.
     pub session: &'a [Arc<NamedPolicy>],
     /// The bucket policy, or the role's trust policy.
     pub resource: Option<&'a NamedPolicy>,
-    /// Whether the requester owns the resource.
+    /// Whether the requester owns the bucket, and so needs no policy to allow the request.
     pub is_owner: bool,
     /// Description of the ACL grant that allows the request, if any.
     pub acl_grant: Option<&'a str>,
@@ -97,9 +97,9 @@ pub fn decide(policies: &ApplicablePolicies<'_>, request: &Request<'_>) -> Decis
     let Some(issuer) = issuer.filter(|_| decision.is_allowed) else {
         return decision;
     };
-    // The issuer chooses the session's name, which affects `aws:username`, `aws:userid` and
-    // `aws:PrincipalArn`. A well-chosen name must not give the issuer more access, so also evaluate
-    // the request as if the issuer had sent it.
+    // The issuer chooses the federated user's name, which determines `aws:username`, `aws:userid`
+    // and `aws:PrincipalArn`. The issuer must not gain access by picking a name that matches a
+    // policy, so also evaluate the request as if the issuer had sent it.
     let resource_policy_names_session = request.context.get(UNAUTHORIZED_NAME_KEY).is_none()
         && with_prepared_request(request, |prepared_request| {
             matches!(
@@ -274,9 +274,11 @@ impl ApplicablePolicies<'_> {
             .find_map(|policy| find_explicit_deny_in(policy, prepared_request))
     }
 
-    /// Looks for a policy or grant that allows the request. Returns `Ok` with the reason if the
-    /// request is allowed, subject to the permissions boundary and the session policies. Returns
-    /// `Err` with a decision that is already final, which may be an allow or a denial.
+    /// Looks for a policy or grant that allows the request.
+    ///
+    /// `Ok` holds the reason for a provisional allow: the caller must still check the permissions
+    /// boundary and the session policies. `Err` holds a final decision, which may be an allow as
+    /// well as a denial.
     fn find_allow(&self, prepared_request: &PreparedRequest<'_>) -> Result<String, Decision> {
         // To assume a role, the role's trust policy must allow it; the requester's own policies are
         // not enough. The exception is `sts:TagSession` on a federated user (an `arn:aws:sts::`
@@ -353,9 +355,9 @@ impl ApplicablePolicies<'_> {
         }
     }
 
-    /// Whether a resource policy's allow for the requester or for `*` bypasses the permissions
-    /// boundary and the session policies. It does for role sessions, federated users, and
-    /// requesters without session policies.
+    /// Whether the permissions boundary and the session policies are skipped when the resource
+    /// policy allows the requester directly or allows `*`. They are skipped for role sessions,
+    /// federated users, and requesters without session policies.
     fn resource_allow_is_final(&self, prepared_request: &PreparedRequest<'_>) -> bool {
         let kind = prepared_request.request.principal.kind;
         self.session.is_empty()

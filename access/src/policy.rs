@@ -35,7 +35,7 @@ pub type PrincipalIds = BTreeMap<String, String>;
 /// A parsed policy.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Policy {
-    /// The `Deny` statements come first.
+    /// Sorted so that the `Deny` statements come first; there are `deny_count` of them.
     statements: Box<[Statement]>,
     deny_count: usize,
     is_public: bool,
@@ -172,8 +172,8 @@ impl Policy {
         self
     }
 
-    /// Whether a `Deny` statement matches this principal by ARN instead of by unique id. Such a
-    /// statement would no longer apply if the user were renamed.
+    /// Whether a `Deny` statement names `arn` without being bound to a unique id (see
+    /// `with_principal_ids`). Such a statement would stop applying if the user were renamed.
     pub fn has_unbound_deny(&self, arn: &str) -> bool {
         let principal_elements = self.statements[..self.deny_count]
             .iter()

@@ -18,7 +18,8 @@ pub enum PrincipalKind {
     User,
     /// A session of a role.
     AssumedRole,
-    /// A requester that presents an identity provider's token in order to assume a role.
+    /// A requester that presents an identity provider's token in order to assume a role. Not to be
+    /// confused with `FederatedUser`.
     Federated,
     /// A session that a user obtained with `GetFederationToken`.
     FederatedUser,
@@ -30,8 +31,9 @@ pub enum PrincipalKind {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Principal {
     pub kind: PrincipalKind,
-    /// `arn:aws:iam::ACCOUNT:user/alice` or `arn:aws:sts::ACCOUNT:assumed-role/ROLE/SESSION`; empty
-    /// if anonymous.
+    /// `arn:aws:iam::ACCOUNT:user/alice` or `arn:aws:sts::ACCOUNT:assumed-role/ROLE/SESSION`, for
+    /// example. For a web identity, the identity provider's ARN. Empty for anonymous requesters and
+    /// services.
     pub arn: String,
     /// For a role session, the role's ARN: `arn:aws:iam::ACCOUNT:role/ROLE`.
     pub role: Option<String>,
@@ -41,8 +43,8 @@ pub struct Principal {
     pub id: String,
     /// `aws:username`; set for users only.
     pub name: Option<String>,
-    /// The canonical id, as used in ACLs and responses. It is the access key that is recorded as
-    /// the owner of the principal's buckets.
+    /// The canonical id, as used in ACLs and S3 responses. It is the access key id that is recorded
+    /// as the owner of the principal's buckets.
     pub canonical_id: Option<String>,
 }
 
@@ -80,7 +82,8 @@ impl Principal {
         }
     }
 
-    /// Whether the principal's credentials belong to this cluster.
+    /// Whether the principal belongs to this cluster's account: root, a user, or a session of a
+    /// user or role.
     pub fn is_in_account(&self) -> bool {
         !matches!(
             self.kind,

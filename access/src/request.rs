@@ -44,8 +44,9 @@ impl<'a> ConditionValues<'a> {
 }
 
 impl<'a> Request<'a> {
-    /// Returns the values of a lower-case condition key. Keys that describe the principal are
-    /// derived from the principal, never read from the context.
+    /// Returns the values of the condition key `key`, which must be in lower case. Keys that
+    /// describe the principal are derived from `principal` and never read from `context`, so they
+    /// cannot be spoofed.
     pub fn values(&self, key: &str) -> Option<ConditionValues<'a>> {
         let Some(name) = key.strip_prefix("aws:") else {
             return self.context.get_lowercase(key).map(ConditionValues::Many);
@@ -69,8 +70,7 @@ impl<'a> Request<'a> {
             "principalservicename" | "principalservicenameslist" => {
                 is_service.then_some(principal.id.as_str())
             }
-            // True for KMS actions, because on AWS it is S3 that calls KMS on the principal's
-            // behalf.
+            // True for KMS actions, because on AWS, S3 calls KMS on the principal's behalf.
             "viaawsservice" => Some(if self.action.starts_with("kms:") {
                 "true"
             } else {

@@ -2,9 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-/// A marker key in [`Session::context`]. It is present if the issuing user was not authorized to
-/// use the federated user name that it requested. The session then does not get the permissions
-/// that policies grant to that name.
+/// A marker key in the [`Session::context`] of a federated user. It is present if the user who
+/// requested the token was not authorized to use the federated user name that it chose. The session
+/// then does not get the permissions that policies grant to that name.
 pub const UNAUTHORIZED_NAME_KEY: &str = "tenfour:UnauthorizedName";
 
 /// The contents of a session token. The cluster stores no record of a session.
@@ -18,7 +18,8 @@ pub struct Session {
     /// Session policies as JSON. These policies further restrict the permissions of the session's
     /// user or role.
     pub policies: Vec<String>,
-    /// Condition keys that the session supplies, such as the claims of a web identity.
+    /// Condition keys and values that are added to the session's requests, such as the claims of a
+    /// web identity.
     pub context: Vec<(String, String)>,
     /// Issue time in seconds since the Unix epoch.
     pub issued_s: u64,
@@ -33,7 +34,8 @@ pub enum SessionSubject {
     User {
         /// The access key that requested the session.
         access_key: String,
-        /// Digest of the secret key at issue time. Changing the secret invalidates the session.
+        /// Digest of that access key's secret at issue time. Changing the secret invalidates the
+        /// session.
         secret_digest: String,
     },
     /// A session of an assumed role.
@@ -47,9 +49,9 @@ pub enum SessionSubject {
     },
     /// A federated user, created with `GetFederationToken`.
     Federated {
-        /// The issuing user's access key.
+        /// The access key of the user who requested the token.
         access_key: String,
-        /// Digest of the issuing user's secret key at issue time.
+        /// Digest of that access key's secret at issue time.
         secret_digest: String,
         /// The federated user's name.
         name: String,

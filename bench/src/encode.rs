@@ -1,6 +1,7 @@
-//! `tenfour bench encode`: compares every encoder on this machine, including the GPU if present,
-//! with `reed-solomon-erasure`, ISA-L and memory bandwidth. `tenfour_erasure::bench` and
-//! `tenfour_gpu::measure` take the measurements; this module handles the options and output.
+//! `tenfour bench encode`: measures every erasure encoder that this machine supports, including the
+//! GPU if present, and compares them with `reed-solomon-erasure`, ISA-L and the memory bandwidth
+//! limit. `tenfour_erasure::bench` and `tenfour_gpu::measure` take the measurements; this module
+//! handles the options and output.
 
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
@@ -30,7 +31,7 @@ pub struct EncodeArguments {
     /// Number of rounds. Every encoder runs once per round, and the median is reported.
     #[arg(long, value_name = "N", default_value_t = 9)]
     rounds: usize,
-    /// Duration of each run, in milliseconds.
+    /// Duration of each encoder's run within a round, in milliseconds.
     #[arg(long, value_name = "MS", default_value_t = 8)]
     milliseconds: u64,
     /// Path of the ISA-L library, to measure it too (Debian: package libisal2,

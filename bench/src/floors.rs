@@ -19,7 +19,8 @@ use tenfour_erasure::{Md5, crc64};
 
 const MIB: usize = 1 << 20;
 const BLOCK_BYTES: usize = 4096;
-/// Size of the test file, and of the memory that is copied. It is larger than the CPU's caches.
+/// Size of the test file, and of the memory buffer that is copied and hashed. Chosen to exceed the
+/// CPU's caches.
 const DATA_SET_MIB: usize = 256;
 /// Number of concurrent transfers when measuring the disk's throughput; about as many as a stripe
 /// has shards.
@@ -163,7 +164,8 @@ fn with_aligned_buffer<T>(transfer: impl FnOnce(&mut [u8]) -> T) -> T {
     transfer(&mut memory[start..start + MIB])
 }
 
-/// Transfers the whole file once, 1 MiB at a time on each of several threads.
+/// Calls `transfer` on every 1 MiB chunk of the file, from `DISK_THREADS` threads. Returns the
+/// number of chunks.
 fn transfer_file_in_parallel(
     transfer: impl Fn(&mut [u8], u64) -> io::Result<()> + Sync,
 ) -> io::Result<usize> {

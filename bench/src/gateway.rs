@@ -1,4 +1,4 @@
-//! Selects the gateway or other S3 server that `tenfour bench rdma`, `train` and `encryption` run
+//! Selects the gateway (or other S3 server) that `tenfour bench rdma`, `train` and `encryption` run
 //! against: either the gateway of a local cluster, or the endpoint given on the command line.
 
 use super::processes::Processes;
@@ -16,9 +16,9 @@ use tenfour_rdma::{Endpoint, Fabric, Provider};
 /// Endpoint and credentials for the benchmark.
 #[derive(clap::Args, Clone, Debug)]
 pub struct GatewayArguments {
-    /// Directory of a local cluster run by `tenfour up`. It provides the endpoints, the credentials
-    /// and the processes to measure. Otherwise pass --endpoint, --access-key and --secret-key, and
-    /// --at for S3 over RDMA.
+    /// Directory of a local cluster run by `tenfour up`, from which the endpoints, credentials and
+    /// processes to measure are taken. Without this option, pass --endpoint, --access-key and
+    /// --secret-key, and --at for S3 over RDMA.
     #[arg(long, value_name = "DIR", conflicts_with_all = ["at", "endpoint", "pids"])]
     data: Option<PathBuf>,
     /// The gateway's endpoints for S3 over RDMA: shm:PATH, tcp:ADDRESS:PORT, verbs:ADDRESS:PORT.
@@ -27,7 +27,8 @@ pub struct GatewayArguments {
     /// Measure only these transports, in addition to HTTP: shm, tcp, verbs.
     #[arg(long, value_name = "FABRICS", value_delimiter = ',')]
     pub(super) fabric: Vec<Provider>,
-    /// The same gateway's HTTP endpoint, such as http://10.0.0.4:9000.
+    /// The gateway's HTTP endpoint, such as http://10.0.0.4:9000. Must be the same gateway as in
+    /// --at.
     #[arg(long, value_name = "URL")]
     endpoint: Option<String>,
     /// PEM file with the CA certificates to trust for an https:// endpoint, instead of the

@@ -36,11 +36,11 @@ pub enum BenchCommand {
     /// Measure the CPU time that SSE-S3 adds to a PUT and a GET, compared with `openssl speed`.
     /// Runs over HTTP, and over the transports given by --fabric or --at.
     Encryption(encryption::EncryptionArguments),
-    /// Measure the fabric between two local processes: latency and throughput of WRITE, READ, SEND
-    /// and grants, by size and transport.
+    /// Measure the RDMA transport layer between two local processes: latency and throughput of
+    /// WRITE, READ, SEND and remote memory grants, by size and transport.
     Fabric(fabric::FabricBenchArguments),
-    /// Measure this machine's lower bounds: round trips between threads, disk reads and flushes,
-    /// copies and hashes.
+    /// Measure the basic operations that bound a request's cost on this machine: round trips
+    /// between threads, disk reads and flushes, copies and hashes.
     Floors(floors::FloorsArguments),
     /// Internal: the peer process of `fabric`.
     #[command(hide = true)]
@@ -54,14 +54,14 @@ pub enum BenchCommand {
     /// Start a temporary cluster, fail a disk, and measure the repair: rate, bytes read, CPU time,
     /// and time to full redundancy.
     Repair(repair::RepairArguments),
-    /// Start two temporary clusters, and compare shortened with full stripes for small objects that
-    /// are stored one at a time: CPU time and disk space.
+    /// Compare the CPU time and disk space of shortened stripes (fewer than 10 data shards) and
+    /// full stripes, for small objects stored one at a time. Starts two temporary clusters.
     Lone(lone::LoneArguments),
-    /// Time listings of many keys under a few common prefixes. The time should not grow with the
-    /// number of keys skipped.
+    /// Time delimited listings of many keys under a few common prefixes. The time should not grow
+    /// with the number of keys under each prefix.
     List(list::ListArguments),
     /// Measure the cost of versioning: GET and PUT of a key with many versions, and listings of
-    /// keys with several.
+    /// keys that have several versions each.
     Versions(versions::VersionsArguments),
     /// Measure how time, memory, disk space and traffic grow with 10 and 100 times as many objects,
     /// disks and nodes, on this machine.

@@ -17,8 +17,8 @@ use tenfour_report::units::ByteSize;
 
 /// Maximum number of keys in one measurement. Further PUTs overwrite earlier objects.
 const KEY_COUNT_MAX: u64 = 4096;
-/// Stride with which GETs visit the keys. Because it is prime, each pass reads every object exactly
-/// once, in scattered order.
+/// Stride with which GETs visit the keys. Because it is a prime larger than any key count, each
+/// pass reads every object exactly once, in scattered order.
 const SHUFFLE_PRIME: u64 = 2_654_435_761;
 /// Maximum total size of the objects of one measurement.
 const STORED_BYTES_MAX: u64 = 4 << 30;
@@ -103,7 +103,7 @@ pub(super) struct ObjectSet {
     /// so that interleaved GETs do not make PUTs skip keys.
     put_count: Arc<AtomicU64>,
     get_count: Arc<AtomicU64>,
-    /// Number of objects stored so far.
+    /// One more than the highest object number stored so far. GETs read the objects below it.
     stored_count: Arc<AtomicU64>,
 }
 
@@ -129,7 +129,7 @@ impl ObjectSet {
         }
     }
 
-    /// Returns the same objects, for a load whose operations are batches.
+    /// Returns a clone for which each operation is a batch of `batch_size` objects.
     pub(super) fn in_batches(&self, batch_size: usize) -> Self {
         Self {
             batch_size: Some(batch_size),

@@ -2,9 +2,9 @@
 //! stripes, for small objects that are stored one at a time.
 //!
 //! The benchmark starts two temporary clusters of 14 nodes from this binary. One is held at feature
-//! level 3, and so writes only full stripes. The clusters take turns running short rounds, so that
-//! background load affects both equally. A cluster's CPU time is the total of its server processes
-//! during its own rounds.
+//! level 3, which predates shortened stripes, so it writes only full ones. The clusters take turns
+//! running short rounds, so that background load affects both equally. A cluster's CPU time is the
+//! total of its server processes during its own rounds.
 
 use super::cost::Cost;
 use super::processes::Processes;
@@ -76,7 +76,8 @@ pub async fn run(arguments: LoneArguments) -> Result<()> {
     );
     let dir = temporary::directory(arguments.dir.as_deref())?;
     let start_cluster = async |name: &str, level: Level| {
-        // The level is written into the configuration files of the new cluster.
+        // Cap the feature level for this process. `LocalCluster::start` writes the cap into the new
+        // cluster's configuration files.
         level.set_process_max();
         let options = temporary::cluster_options(&arguments.fabric, "md5")?;
         LocalCluster::start(&dir.path().join(name), options, false).await

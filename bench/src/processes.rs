@@ -5,7 +5,7 @@ use anyhow::{Context, Result, bail};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-/// Processes under measurement, by role.
+/// The processes under measurement, as `(role, pid)` pairs.
 #[derive(Clone, Debug, Default)]
 pub struct Processes(Vec<(String, u32)>);
 
@@ -129,7 +129,8 @@ pub(super) fn cpu_seconds(pid: u32) -> Result<f64> {
     Ok(ticks as f64 / rustix::param::clock_ticks_per_second() as f64)
 }
 
-/// Returns the voluntary and involuntary context switches of a process's running threads.
+/// Returns the number of context switches, voluntary and involuntary, summed over a process's live
+/// threads.
 pub(super) fn context_switches(pid: u32) -> u64 {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task"))
         .into_iter()

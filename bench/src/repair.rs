@@ -3,9 +3,9 @@
 //!
 //! The failure is simulated by deleting a running node's data directory, without notifying the
 //! cluster. The benchmark measures the time from the loss until every stripe has all its shards
-//! again (full width), and how much of that time is spent repairing. CPU time covers all processes
-//! of the cluster, which is otherwise idle. Afterwards every shard is read back, and a model
-//! extrapolates to clusters of realistic sizes.
+//! again (full redundancy), and how much of that time is spent repairing. CPU time covers all
+//! processes of the cluster, which is otherwise idle. Afterwards every shard is read back, and
+//! [`model`] extrapolates the results to clusters of realistic sizes.
 
 pub(super) mod model;
 
@@ -45,7 +45,7 @@ const REPAIR_TIMEOUT: Duration = Duration::from_secs(1800);
 #[derive(clap::Args, Clone, Debug)]
 pub struct RepairArguments {
     /// Amount of object data to store before the failure. The lost disk holds a tenth of this
-    /// amount, because 1.4 times the data is spread over 14 disks.
+    /// amount: 10+4 coding stores 1.4 times the data, spread over 14 disks.
     #[arg(long, value_name = "SIZE", default_value = "1GiB")]
     data: ByteSize,
     /// Size of each object.
@@ -125,8 +125,8 @@ async fn measure(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<
     let repair_time = wait_for_repair(cluster, initial_epoch).await?;
     let time_to_full_redundancy = disk_loss_time.elapsed();
     let final_cpu_seconds = cpu_seconds_by_pid(cluster)?;
-    // The node that lost its disk has restarted with a new pid, so all its CPU time counts towards
-    // the repair.
+    // The node that lost its disk has restarted, so its new pid has no initial reading. All CPU
+    // time of the new process counts towards the repair.
     let cpu_deltas = final_cpu_seconds.iter().map(|(pid, seconds)| {
         let previous_seconds = initial_cpu_seconds
             .iter()
@@ -188,8 +188,9 @@ async fn store_objects(arguments: &RepairArguments, cluster: &LocalCluster) -> R
     Ok(())
 }
 
-/// Waits until the cluster map is newer than `old_epoch`, and every shard is on its assigned disk.
-/// Returns the time since a newer map first showed missing shards, or zero if none was seen.
+/// Waits until the cluster map is newer than `old_epoch` and every shard is on its assigned disk.
+/// Returns the time elapsed since a newer map was first seen with the repair still incomplete, or
+/// zero if that was never seen.
 async fn wait_for_repair(cluster: &LocalCluster, old_epoch: u64) -> Result<Duration> {
     let deadline = Instant::now() + REPAIR_TIMEOUT.scaled();
     let mut degraded_since = None;

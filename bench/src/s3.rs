@@ -40,8 +40,9 @@ pub struct S3Arguments {
     /// Duration of each PUT and each GET measurement, in seconds.
     #[arg(long, value_name = "SECONDS", default_value_t = 10)]
     seconds: u64,
-    /// Use a data set of this size: store each object once, read each once ("cold"), read each once
-    /// more without measuring, and then read them repeatedly for --seconds.
+    /// Use a data set of this total size. Each object is stored once, read once (reported as
+    /// "cold"), and read again unmeasured to warm the caches; then the objects are read repeatedly
+    /// for --seconds.
     #[arg(long, value_name = "SIZE")]
     set: Option<ByteSize>,
     /// With --set: drop the files under this directory from the page cache before the cold read.
@@ -60,7 +61,7 @@ pub struct S3Arguments {
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
     /// With --data: also show the CPU seconds per GiB of each stage of the gateways' data path, and
-    /// their messages to nodes and metadata replicas.
+    /// the number of requests that the gateways send to nodes and metadata replicas.
     #[arg(long, requires = "data")]
     stages: bool,
     /// Also write the results to this file as JSON.
@@ -74,7 +75,7 @@ struct Round {
     concurrency: usize,
     measurement: Measurement,
     stages: Vec<StageUsage>,
-    /// Whether this is the first read of each object.
+    /// Whether this phase is the first read of each object (only with `--set`).
     is_cold: bool,
     /// Increase of the gateways' counters.
     counters: Counters,
@@ -330,7 +331,8 @@ fn print_results(rounds: &[Round], processes: &Processes) {
     }
 }
 
-/// Prints the cost of the gateways' stages, one row per run.
+/// Prints the CPU and wall-clock time of each stage of the gateways' data path, with one row per
+/// phase.
 fn print_stages(rounds: &[Round]) {
     let stage_names: Vec<&str> = rounds
         .iter()

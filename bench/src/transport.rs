@@ -21,9 +21,10 @@ pub(super) const HTTP_TRANSPORT_NAME: &str = "http";
 /// small objects.
 const POOL_EXTRA_BYTES: usize = 16 << 20;
 
-/// A client that uses either HTTP or one fabric transport. Its workers share it.
+/// A client for one transport: HTTP, or the native protocol over shm, tcp or verbs. All of its
+/// workers share it.
 pub(super) struct Transport {
-    /// `http`, or the transport's name.
+    /// Label in the results tables: `http`, or the name of the native transport.
     pub(super) name: String,
     client: TransportClient,
 }
@@ -88,7 +89,7 @@ impl Transport {
     }
 }
 
-/// A worker, with its buffer for PUTs and GETs.
+/// Sends one request at a time, and owns the buffer that its PUTs send and its GETs fill.
 pub(super) enum Worker {
     Http(HttpWorker),
     Native(NativeWorker),
@@ -141,7 +142,7 @@ impl Worker {
         })
     }
 
-    /// Uploads the buffer as the next part.
+    /// Uploads the worker's buffer, which `prepare` has filled, as the next part.
     pub(super) async fn put_part(&mut self, upload: &mut Upload) -> Result<()> {
         let part = Some((upload.id.as_str(), upload.next_part_number()));
         let etag = match self {
@@ -229,7 +230,8 @@ impl HttpWorker {
         Ok(&mut self.buffer)
     }
 
-    /// Uploads the buffer as an object or a part, and returns the ETag.
+    /// Uploads the buffer and returns the ETag. `part` is `(upload id, part number)` for a part,
+    /// and `None` for a whole object.
     async fn put(&mut self, key: &str, part: Option<(&str, u32)>) -> Result<String> {
         let body = std::mem::take(&mut self.buffer).freeze();
         let result = match part {
@@ -261,7 +263,7 @@ impl HttpWorker {
     }
 }
 
-/// A worker that uses the SDK over one transport of the fabric.
+/// A worker that uses the SDK's native protocol.
 pub(super) struct NativeWorker {
     client: Client,
     bucket: String,
@@ -305,15 +307,15 @@ impl NativeWorker {
         Ok(())
     }
 
-    /// Returns a registered buffer of exactly `bytes` bytes.
+    /// Makes the worker's buffer a registered buffer of exactly `bytes` bytes, and returns it.
     async fn ensure_buffer(&mut self, bytes: u64) -> Result<&mut Buffer> {
         let bytes = usize::try_from(bytes)?;
         let buffer = self.take_or_allocate_buffer(bytes, bytes).await?;
         Ok(self.buffer.insert(buffer))
     }
 
-    /// Takes the worker's buffer if its length is in `min_bytes..=max_bytes`. Otherwise leases a
-    /// new buffer of `min_bytes` bytes.
+    /// Takes the worker's buffer if its length is in `min_bytes..=max_bytes`. Otherwise frees it,
+    /// and allocates one of `min_bytes` bytes from the client's pool.
     async fn take_or_allocate_buffer(
         &mut self,
         min_bytes: usize,
@@ -328,7 +330,8 @@ impl NativeWorker {
         }
     }
 
-    /// Uploads the buffer as an object or a part, and returns the ETag.
+    /// Uploads the buffer and returns the ETag. `part` is `(upload id, part number)` for a part,
+    /// and `None` for a whole object.
     async fn put(&mut self, key: &str, part: Option<(&str, u32)>) -> Result<String> {
         let body = self
             .buffer

@@ -79,7 +79,7 @@ pub async fn run(arguments: VersionsArguments) -> Result<()> {
     Ok(())
 }
 
-/// Times GET and PUT of a key with `version_count` versions.
+/// Stores `version_count` versions of `key`, then times GETs and PUTs of it. Returns the table row.
 async fn measure_key(client: &S3, key: &str, version_count: u64) -> Result<Vec<String>> {
     for _ in 0..version_count {
         client.put(key, Body::empty()).await?;

@@ -28,16 +28,16 @@ const GATEWAY_COUNT: u16 = 2;
 const OBJECT_BYTES_MAX: u64 = 8 << 20;
 /// Number of concurrent writers.
 const WRITER_COUNT: u64 = 4;
-/// Timeout of a probe, which is a PUT and a GET that test whether the cluster serves requests.
+/// Timeout of a probe: a PUT and a GET that test whether the cluster serves requests.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Number of probe keys. There are enough keys to reach every metadata group.
+/// Number of probe keys, chosen so that every metadata group owns at least one of them.
 const PROBE_KEY_COUNT: u32 = 12;
 /// Duration of each read latency measurement.
 const READ_DURATION: Duration = Duration::from_secs(12);
 /// Time for the failure detector to mark a silent node as down.
 const DETECTION_TIME: Duration = Duration::from_secs(6);
-/// Timeout of each wait. The timeout exceeds the recovery time limits, so that a slow recovery is
-/// still measured.
+/// Timeout of each wait for the cluster to recover. It exceeds the recovery time limits, so that a
+/// slow recovery is still measured.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Options of `tenfour-chaos bounds`.
@@ -228,8 +228,8 @@ async fn measure_get_p99_with_dead_node(
     p99
 }
 
-/// Kills the leader of the first metadata group after group 0, and returns the seconds until the
-/// cluster serves again.
+/// Kills the leader of the first metadata group that stores objects, and returns the seconds until
+/// the cluster serves requests again.
 async fn measure_leader_failover(cluster: &Cluster, clients: &[S3]) -> Result<f64> {
     let metadata = connect(&cluster_section_of(&cluster.dir)?).await?;
     let status = metadata.status().await?;

@@ -75,11 +75,12 @@ pub struct Cluster {
     pub dir: PathBuf,
     /// S3 HTTP endpoints, one per gateway.
     pub http_endpoints: Vec<String>,
-    /// S3 RDMA endpoints, one per gateway, alternating between TCP and shared memory.
+    /// One native-protocol (RDMA) endpoint per gateway, alternating between `tcp_endpoints` and
+    /// `shm_endpoints`.
     pub rdma_endpoints: Vec<String>,
-    /// Each gateway's RDMA endpoint over TCP.
+    /// Each gateway's native-protocol endpoint over TCP.
     pub tcp_endpoints: Vec<String>,
-    /// Each gateway's RDMA endpoint over shared memory.
+    /// Each gateway's native-protocol endpoint over shared memory.
     pub shm_endpoints: Vec<String>,
     /// Names of all processes.
     pub process_names: Vec<String>,

@@ -1,8 +1,9 @@
 //! `tenfour-chaos direct-reads`: compares direct reads with reads through the gateway, in one
 //! cluster whose second gateway has direct reads turned off.
 //!
-//! This benchmark is part of the harness because it needs the harness's network: over `tcp`, each
-//! process has a network namespace, whose byte counters show what passes through a gateway.
+//! This benchmark is part of the chaos harness because it needs the harness's network setup: with
+//! the `tcp` transport, each process has its own network namespace, whose byte counters show how
+//! much data passes through a gateway.
 
 use crate::cluster::{Cluster, ClusterOptions, KEYS};
 use crate::load::direct::{content, put_objects};
@@ -23,15 +24,16 @@ const OBJECT_BYTES: usize = 64 << 20;
 const OBJECT_COUNT: u64 = 4;
 /// Number of concurrent GETs in each client process.
 const GETS_IN_FLIGHT: u64 = 2;
-/// Reads of each stream before the measurement. They fault in the memory that the client shares
-/// with the servers.
+/// Number of warm-up reads by each of a client's concurrent readers. They fault in the memory that
+/// the client shares with the servers.
 const WARM_UP_READS: u64 = 4;
-/// The model's cluster: its number of hosts, and the bytes per second of each host's port.
+/// The hypothetical cluster to which `print_model` extrapolates: its number of hosts, and the speed
+/// of each host's network port in bytes per second.
 const MODEL_HOSTS: f64 = 14.0;
 const MODEL_PORT_RATE: f64 = 400e9 / 8.0;
 const GIB: f64 = (1u64 << 30) as f64;
 const RESTART_TIMEOUT: Duration = Duration::from_secs(30);
-/// The runs of one round: name, index of the gateway, and number of client processes.
+/// The benchmark cases of one round: name, index of the gateway, and number of client processes.
 const RUNS: [(&str, usize, usize); 3] = [
     ("through the gateway", 1, 1),
     ("direct", 0, 1),
@@ -44,10 +46,10 @@ pub struct DirectReadsArguments {
     /// Transports to measure. `tcp` runs each process in a network namespace, and requires root.
     #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "tcp,shm", value_parser = ["tcp", "shm"])]
     pub transports: Vec<String>,
-    /// Duration of each run.
+    /// Duration of each benchmark case in each round.
     #[arg(long, value_name = "SECONDS", default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=600))]
     seconds: u64,
-    /// Number of rounds; the runs of all rounds are added up.
+    /// Number of rounds; each round runs every case once, and the results are summed.
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=100))]
     rounds: u16,
     /// Binary under test [default: `tenfour` in the same directory as this program].
@@ -62,7 +64,7 @@ pub struct ClientArguments {
     seconds: u64,
 }
 
-/// The totals of one kind of run.
+/// The results of one benchmark case, summed over all rounds.
 #[derive(Clone, Copy, Default)]
 struct Totals {
     bytes: f64,
@@ -77,7 +79,7 @@ struct Usage {
     client_cpu: f64,
     /// CPU seconds of all processes, including the metadata replicas.
     total_cpu: f64,
-    /// Bytes received and sent on the gateway's link.
+    /// Bytes received and sent on the gateway's network interface.
     link_bytes: f64,
 }
 
@@ -106,7 +108,7 @@ impl Usage {
     }
 }
 
-/// Measures each transport, and prints its table. A missed aim is not an error.
+/// Measures each transport, and prints its results. Missing a performance target is not an error.
 pub async fn run(
     arguments: DirectReadsArguments,
     namespace_error: Option<anyhow::Error>,
@@ -163,7 +165,8 @@ async fn measure(
     Ok(totals)
 }
 
-/// Changes a gateway's configuration, and kills it so that `tenfour up` restarts it.
+/// Turns off direct reads in a gateway's configuration, and kills the gateway so that `tenfour up`
+/// restarts it.
 async fn disable_direct_reads(cluster: &Cluster, gateway: &str) -> Result<()> {
     let path = cluster.dir.join(gateway).join("config.toml");
     let config = std::fs::read_to_string(&path)?;
@@ -180,8 +183,8 @@ async fn disable_direct_reads(cluster: &Cluster, gateway: &str) -> Result<()> {
     Ok(())
 }
 
-/// Starts client processes, lets them read together once all have warmed up, and adds the result
-/// to `totals`.
+/// Starts the client processes, waits until all have warmed up, lets them read concurrently, and
+/// adds the result to `totals`.
 async fn run_clients(
     cluster: &Cluster,
     gateway: &str,
@@ -263,14 +266,16 @@ fn print_table(transport: &str, totals: &[Totals; 3]) {
     );
 }
 
-/// Prints what hosts with one node, one gateway and one port each would deliver to other hosts if
-/// only the ports limited them, and the cores that this takes at the measured CPU per byte.
+/// Prints an extrapolation to `MODEL_HOSTS` hosts, each with one node, one gateway and one network
+/// port: the read throughput to external clients if only the ports limit it, and the CPU cores that
+/// this needs at the measured CPU time per byte.
 fn print_model(transport: &str, [proxied, direct, _]: &[Totals; 3]) {
     println!(
         "| model: {MODEL_HOSTS} hosts with 400G ports, CPU as over `{transport}` | GB/s | gateway, \
          cores per host | node | cores of all hosts |\n|---|---:|---:|---:|---:|"
     );
-    // A byte for a gateway leaves its node's port too, unless both are on the same host.
+    // A byte that is read through a gateway leaves two ports, the node's and the gateway's, unless
+    // both are on the same host.
     let proxied_port_crossings = 2.0 - 1.0 / MODEL_HOSTS;
     for (name, run, port_crossings) in [
         (RUNS[0].0, proxied, proxied_port_crossings),
@@ -298,7 +303,7 @@ fn cpu_seconds(pid: u32) -> Result<f64> {
     Ok(nanos.sum::<f64>() / 1e9)
 }
 
-/// Returns the bytes that the link of a process's network namespace has received and sent.
+/// Returns the total bytes received and sent on `eth0` in a process's network namespace.
 fn link_bytes(pid: u32) -> Result<f64> {
     let devices = std::fs::read_to_string(format!("/proc/{pid}/net/dev"))?;
     let (_, counters) = devices.split_once("eth0:").context("the process's network namespace has no interface eth0")?;
@@ -316,8 +321,9 @@ async fn connect(endpoint: &str) -> Result<Client> {
     Ok(Client::connect(config).await?)
 }
 
-/// Runs a client process: warms up and checks the content, prints a line, waits for one, reads for
-/// the given time, and prints the number of bytes. The SDK verifies the digests of every read.
+/// Runs a client process. It warms up and checks the content, prints `ready`, and waits for a line
+/// on standard input. It then reads for the given time, and prints the number of bytes read. The
+/// SDK verifies the digests of every read.
 pub async fn run_client(arguments: ClientArguments) -> Result<usize> {
     let client = connect(&arguments.endpoint).await?;
     let read = async |number: u64, buffer: Buffer| {
@@ -348,7 +354,8 @@ pub async fn run_client(arguments: ClientArguments) -> Result<usize> {
         .map(|(stream, mut buffer): (u64, Buffer)| async move {
             let mut read_count = 0;
             while Instant::now() < deadline {
-                // The streams of a process never read the same object, so no reads are coalesced.
+                // A process's concurrent readers never read the same object, so the gateway
+                // coalesces none of their reads.
                 buffer = read(stream + read_count * GETS_IN_FLIGHT, buffer).await?;
                 read_count += 1;
             }
@@ -356,7 +363,7 @@ pub async fn run_client(arguments: ClientArguments) -> Result<usize> {
         });
     let read_count: u64 = try_join_all(streams).await?.into_iter().sum();
     println!("{}", read_count * OBJECT_BYTES as u64);
-    // The benchmark reads this process's CPU time before it ends the process.
+    // Stay alive until the benchmark has read this process's CPU time and kills it.
     wait_for_line().await?;
     Ok(0)
 }

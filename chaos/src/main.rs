@@ -26,11 +26,13 @@ struct Arguments {
 enum Command {
     /// Run a cluster under load and injected faults.
     Run(run::RunArguments),
-    /// Measure recovery times after severe failures and check them against their limits.
+    /// Measure how long the cluster takes to recover from severe failures, and check each time
+    /// against its limit.
     Bounds(bounds::BoundsArguments),
     /// Split a metadata group with many objects under load and check the result.
     Split(split::SplitArguments),
-    /// Kill and wipe the hosts of a three-host cluster under load, and grow it to five.
+    /// Under load, kill and wipe the hosts of a three-host cluster, then grow the cluster to five
+    /// hosts.
     Hosts(hosts::HostsArguments),
     /// Compare direct reads with reads through the gateway: rate, CPU time and traffic.
     DirectReads(direct_reads::DirectReadsArguments),

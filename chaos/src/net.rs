@@ -29,7 +29,8 @@ const ROUTER_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 44, 0, 1);
 /// them, or on failure.
 pub fn enter_namespaces() -> Result<()> {
     if std::env::var_os(IN_NAMESPACE_ENV).is_some() {
-        // Bring up loopback, which a cluster without network isolation uses for all its traffic.
+        // Bring up loopback: it is down in a new namespace, and a cluster without per-process
+        // namespaces uses it for all its traffic.
         return run_command("ip", &["link", "set", "lo", "up"], "");
     }
     if !rustix::process::geteuid().is_root() {
@@ -60,7 +61,7 @@ pub struct Network {
     addresses_by_process: Vec<(String, Ipv4Addr)>,
 }
 
-/// A network partition, which lasts until it is healed.
+/// A network partition, which lasts until it is passed to `end_partition`.
 #[derive(Clone, Copy, Debug)]
 pub struct Partition {
     rule_priority: u32,
@@ -124,7 +125,7 @@ impl Network {
             .join(",")
     }
 
-    /// Starts dropping traffic on each of `links`, given as (source process, destination process).
+    /// Starts dropping traffic for each (source process, destination process) pair in `links`.
     /// `partition_id` distinguishes concurrent partitions.
     pub fn start_partition(&self, partition_id: u16, links: &[(&str, &str)]) -> Result<Partition> {
         let partition = Partition {

@@ -23,18 +23,18 @@ pub struct RunReport {
     pub repair_time: Option<Duration>,
     /// Number of successful reads in the final pass over all keys and endpoints.
     pub final_read_count: usize,
-    /// Samples of the health model during the load.
+    /// The cluster's reported health, sampled during the load.
     pub health_samples: Vec<Sample>,
-    /// Processes that were stopped at the end of the run, to verify the health model's claim that
-    /// the cluster could tolerate their loss.
+    /// Processes that were stopped at the end of the run, to verify that the cluster tolerates as
+    /// many failures as its health report claims.
     pub processes_stopped_in_tolerance_check: Vec<String>,
     /// Resource usage of each process at the end.
     pub usage: BTreeMap<String, Usage>,
     /// Number of unauthorized requests that were correctly rejected.
     pub rejected_requests: usize,
-    /// Number of uploads aborted in mid-body.
+    /// Number of uploads that clients aborted partway through the body.
     pub aborted_uploads: usize,
-    /// Number of Raft terms with a leader, over all metadata groups.
+    /// Number of Raft terms in which a leader was elected, summed over all metadata groups.
     pub term_count: usize,
     /// Result of the disk check after shutdown.
     pub disk_report: DiskReport,
@@ -46,7 +46,8 @@ pub struct RunReport {
 pub struct OperationStats {
     /// Count per outcome.
     pub count_by_outcome: BTreeMap<&'static str, usize>,
-    /// Latencies of successful operations in µs, sorted.
+    /// Sorted latencies, in µs, of the operations that succeeded or were rejected (outcomes "ok"
+    /// and "refused").
     pub latencies_us: Vec<u64>,
 }
 
@@ -83,7 +84,7 @@ impl RunReport {
         stats_by_kind
     }
 
-    /// Returns the number of injected and of skipped faults, by kind.
+    /// Returns (injected count, skipped count) for each fault kind.
     pub fn fault_counts_by_kind(&self) -> BTreeMap<&'static str, (usize, usize)> {
         let mut counts_by_kind: BTreeMap<&'static str, (usize, usize)> = BTreeMap::new();
         for fault in &self.faults {
@@ -98,7 +99,8 @@ impl RunReport {
         counts_by_kind
     }
 
-    /// Returns the longest gap between two successful operations.
+    /// Returns the longest gap between two operations that succeeded or were rejected (outcomes
+    /// "ok" and "refused").
     pub fn longest_outage_ms(&self) -> f64 {
         let mut success_times: Vec<u64> = self
             .history

@@ -15,7 +15,7 @@ const DESCRIPTOR_GROWTH_MAX: u64 = 200;
 /// Maximum resident memory of a process: twice the size of its buffer pools.
 const MEMORY_KIB_MAX: u64 = 1 << 20;
 
-/// Time within which a process must notice that its directory was removed, and exit.
+/// Time within which a process must exit after a wipe fault has removed its data directory.
 const WIPE_EXIT_TIMEOUT_US: u64 = 60_000_000;
 
 /// Resource usage of one process.
@@ -24,8 +24,8 @@ pub struct Usage {
     pub pid: i32,
     /// Resident memory.
     pub memory_kib: u64,
-    /// Number of open file descriptors. Metadata table files are not counted, since each metadata
-    /// group may keep up to 900 of them open.
+    /// Number of open file descriptors, excluding the metadata store's table files, of which each
+    /// metadata group may keep up to 900 open.
     pub descriptors: u64,
 }
 
@@ -100,7 +100,8 @@ pub fn check_usage(
 }
 
 /// Reports panics, and process exits that no injected fault caused, including exits during
-/// shutdown. The faults' times are relative to `start_us`, which is in µs since the Unix epoch.
+/// shutdown. The faults' times are relative to `start_us`, the start of the run in µs since the
+/// Unix epoch.
 pub fn check_exits(cluster: &Cluster, faults: &[InjectedFault], start_us: u64) -> Vec<Violation> {
     let mut violations: Vec<Violation> =
         unexplained_exits(&cluster.exit_log_lines(), faults, start_us)
@@ -139,7 +140,8 @@ fn unexplained_exits(
     let is_explained = |line: &String| {
         let is_at_crash_point = line.contains("TENFOUR_STOP_AT")
             && faults_of_kind(&[FaultKind::StopGateway]).any(|fault| mentions_victim(line, fault));
-        // A server exits when its directory is removed, and restarts with empty state.
+        // A wipe fault explains an exit: a server exits when its data directory is removed, and
+        // restarts with empty state.
         let exited_soon_after = |fault: &InjectedFault| {
             let elapsed_us = parse_log_timestamp(line)
                 .and_then(|logged_us| logged_us.checked_sub(start_us + fault.at));

@@ -39,8 +39,8 @@ use tokio::time::{Instant, sleep};
 
 /// Time for which the load runs before the first fault, and again after the last.
 const FAULT_FREE_TIME: Duration = Duration::from_secs(4);
-/// Minimum time to wait for all stripes to be intact, even if the repair timeout has already
-/// expired.
+/// Minimum time to wait for all stripes to be repaired, even if `REPAIR_TIMEOUT` has already passed
+/// since the last fault.
 const MIN_REPAIR_WAIT: Duration = Duration::from_secs(20);
 /// Clients behind the fault-injecting proxy get ids that start just above this value.
 const PROXY_CLIENT_ID_BASE: u16 = 900;
@@ -63,7 +63,7 @@ pub struct RunArguments {
     /// Number of clients per gateway and protocol (HTTP and RDMA).
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=64))]
     pub clients: u16,
-    /// Fault kinds to inject, or `none` [default: all].
+    /// Comma-separated fault kinds to inject, or `none` [default: all].
     #[arg(long, value_name = "LIST")]
     pub faults: Option<String>,
     /// Treat orphaned shards on disk as a violation.
@@ -98,7 +98,8 @@ impl RunArguments {
     /// Returns the fault kinds selected by `--faults`.
     pub fn kinds(&self) -> Result<Vec<FaultKind>> {
         let Some(fault_list) = &self.faults else {
-            // A small cluster is meant to reject writes while a node's only disk is full.
+            // Omit `FillDisk` for a small cluster, which by design rejects writes while a node's
+            // only disk is full.
             let is_tolerated =
                 |kind: &FaultKind| *kind != FaultKind::FillDisk || !is_small(self.nodes as usize);
             return Ok(FaultKind::value_variants()
@@ -254,7 +255,8 @@ async fn run_cluster(
         gateways: arguments.gateways,
         is_isolated: kinds.iter().any(|kind| kind.needs_namespaces()),
         cache: true,
-        // Short days, so that gateways repack small objects during the run.
+        // Shorten the lifecycle day, so that the gateways' daily repacking of small objects happens
+        // during the run.
         lifecycle_day: Some(Duration::from_secs(20)),
         encrypt: encrypts_objects(seed),
         backup_interval: BACKUP_INTERVAL,
@@ -292,7 +294,7 @@ async fn run_cluster(
     Ok(report)
 }
 
-/// Odd seeds run with encryption, and therefore without direct reads.
+/// Runs with an odd seed encrypt their objects, and therefore cannot use direct reads.
 fn encrypts_objects(seed: u64) -> bool {
     seed % 2 == 1
 }
@@ -486,13 +488,14 @@ async fn run_workload(
     if let Err(error) = &restart_result {
         violations.push(Violation::new("I9", format!("{error:#}")));
     }
-    // Write before reading, so that the overwritten objects are garbage-collected during the reads.
+    // Overwrite the keys before the final reads, so that the old objects are garbage-collected
+    // while those reads run.
     violations.extend(write_all(&endpoints, journal, seed).await);
     let (verified_count, read_violations) = read_all(&endpoints, journal, seed).await;
     violations.extend(read_violations);
     // The final reads start only when the load ends, so they cannot measure the recovery time.
-    // Instead, use the longer of two times: until all processes were running again, and until the
-    // last failed operation.
+    // Instead, measure from the end of the faults until all processes were running again, or until
+    // the last failed operation if that was later.
     let time_to_recover = restart_result
         .ok()
         .filter(|_| {
@@ -517,18 +520,17 @@ async fn run_workload(
             Err(error) => violations.push(Violation::new("I13", format!("{error:#}"))),
         }
     }
-    // Stopping processes in the tolerance check is itself a fault, so allow a new repair timeout.
-    // If the tolerance check was skipped, the first repair timeout has already expired, so do not
-    // wait again.
+    // The tolerance check stops processes, so the cluster needs a full repair timeout again. If
+    // that check was skipped, the first repair has already timed out, so do not wait again.
     let timeout = if repair_result.is_ok() {
         REPAIR_TIMEOUT
     } else {
         Duration::ZERO
     };
-    // Wait until the stripes of overwritten objects have left the stripe table. They stay in the
-    // table while they may still be read, and the latest backup counts as a reader. If the disk
-    // check used a table that still lists them, it would report their shards as missing, because
-    // nodes garbage-collect those shards once the gateways stop.
+    // Wait until the stripes of overwritten objects have left the stripe table. A stripe stays in
+    // the table while a reader or the latest backup may still need it. Nodes garbage-collect the
+    // shards of such stripes once the gateways stop, so the disk check would report those shards as
+    // missing if its copy of the table still listed the stripes.
     let mut final_stripe_table = None;
     match convergence::wait_for_convergence(cluster, timeout, true).await {
         Ok(mut convergence) => {
@@ -538,8 +540,8 @@ async fn run_workload(
         }
         Err(error) => violations.push(convergence_violation(&error)),
     }
-    // The stripe check cannot detect stripes that were garbage-collected by mistake, so read
-    // everything again. One endpoint is enough for that.
+    // The convergence check sees only stripes that are in the table, so it cannot detect one that
+    // was garbage-collected by mistake. Read everything again; one endpoint is enough.
     if violations
         .iter()
         .all(|violation| violation.invariant != "I7")

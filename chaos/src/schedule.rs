@@ -21,8 +21,8 @@ pub const FAULTY_NODES_MAX: usize = 4;
 /// Maximum number of faulty nodes that have lost data. The limit is two, not four, because a write
 /// made while nodes are down may place two shards of a stripe on one node.
 ///
-/// A write made while most nodes are down may place even more shards on one node. In that case, no
-/// node is wiped until repair has spread that stripe out again.
+/// A write made while most nodes are down may place even more shards on one node. The fault
+/// injector then wipes no node until repair has redistributed that stripe's shards.
 pub const NODES_DAMAGED_MAX: usize = 2;
 /// Maximum number of nodes with flipped bits. The corruption may go undetected, and so unrepaired,
 /// until the data is read.
@@ -32,30 +32,33 @@ const KILLED_AT_ONCE_MAX: usize = 4;
 /// Time allowed for a killed process to restart. The supervisor waits up to 10 s before restarting
 /// it.
 const RESTART_TIME: Duration = Duration::from_secs(15);
-/// Recovery time allowed for a gateway that crashes again after its restart, or for a wiped
-/// metadata replica that must rejoin.
+/// Time allowed for recovery from `StopGateway`, which restarts the gateway twice, and from
+/// `WipeMeta`, after which the replica must rejoin its groups.
 const DOUBLE_RESTART_TIME: Duration = Duration::from_secs(40);
 /// Time allowed to rebuild the shards of a wiped node.
 const REBUILD_TIME: Duration = Duration::from_secs(60);
-/// How long a process still counts as faulty after a pause or another lasting fault has ended.
+/// How long a process still counts as faulty after the end of a fault that has a duration, such as
+/// a pause or a partition.
 const PAUSE_RECOVERY_TIME: Duration = Duration::from_secs(3);
 /// Maximum duration of a pause, or of another fault with a duration.
 const FAULT_DURATION_MS_MAX: u64 = 6000;
 /// Number of nodes killed by `KillMany`.
 const KILL_MANY_NODE_COUNT_RANGE: std::ops::RangeInclusive<usize> = 5..=9;
-/// Interval between outages, counted back from the end of the run.
+/// Interval between outages (`KillMany` and `KillAll`). They are scheduled backwards from the end
+/// of the run.
 const OUTAGE_INTERVAL: Duration = Duration::from_secs(100);
 /// Fault-free time before and after an outage.
 const QUIET_TIME_BEFORE_AND_AFTER_OUTAGE: (Duration, Duration) =
     (Duration::from_secs(8), Duration::from_secs(25));
 /// Number of nodes that get a small dedicated disk, which `FillDisk` can fill. They are the
-/// highest-numbered nodes, and get the disk only if the cluster is isolated.
+/// highest-numbered nodes, and get the disk only if the cluster runs in private namespaces.
 pub const SMALL_DISK_NODE_COUNT: u32 = 2;
 /// Time between faults.
 const FAULT_INTERVAL_RANGE_MS: std::ops::Range<u64> = 400..3000;
 
 /// Whether a cluster has fewer nodes than a full stripe has shards. Such a cluster may tolerate
-/// only one node failure, and no node failure while shards are off their assigned disks.
+/// only one node failure, and none at all while some shards are stored on disks other than their
+/// assigned ones.
 pub fn is_small(node_count: usize) -> bool {
     node_count < TOTAL_SHARDS
 }
@@ -237,8 +240,8 @@ pub fn plan_faults(
     faults
 }
 
-/// Returns the times of outages: shortly before the end of the run, and at regular intervals before
-/// that.
+/// Returns the start offsets of the outages, latest first: one shortly before the end of the run,
+/// and one every `OUTAGE_INTERVAL` before that.
 fn outage_times(run_duration: Duration) -> Vec<Duration> {
     let last_outage_start = run_duration
         .checked_sub(QUIET_TIME_BEFORE_AND_AFTER_OUTAGE.1 / 2)

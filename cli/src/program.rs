@@ -17,8 +17,9 @@ use tenfour_daemon::process::removed::NodeRemovedError;
 use tenfour_daemon::process::{self, ProcessArguments};
 use tenfour_daemon::{exporter, log};
 
-/// Exit status when the role is not configured for this host, or the node was removed. This status
-/// tells the service manager not to restart the process.
+/// Exit status when the configuration does not give this host the requested role, or the node was
+/// removed from the cluster. The service manager does not restart a process that exits with this
+/// status.
 const EXIT_NOT_CONFIGURED: u8 = 77;
 /// Exit status for a usage error.
 const EXIT_USAGE: u8 = 2;
@@ -171,7 +172,8 @@ fn dispatch(command: Command, matches: &ArgMatches) -> Result<()> {
         Command::Config(command) => config::run(command),
         Command::Join(arguments) => process::run(1, join::run(arguments)),
         Command::Meta(arguments) => process::run(cores, process::meta::run(arguments)),
-        // Leave half of the cores to the storage threads, of which each disk has at least three.
+        // Run the async runtime on half of the cores, and leave the rest to the storage threads.
+        // Each disk has at least three of those.
         Command::Node(arguments) => process::run(cores / 2, process::node::run(arguments)),
         Command::Gateway(arguments) => process::run(
             cores,

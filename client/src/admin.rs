@@ -1,4 +1,4 @@
-//! A client for a gateway's admin API, for responses that arrive line by line.
+//! A client for a gateway's admin API that returns each response as a stream of lines.
 
 use crate::signed::{SignedHttpClient, SignedHttpConfig, UnsignedRequest};
 use crate::{Body, CONNECT_TIMEOUT, ClientError, FRAME_TIMEOUT, next_frame};
@@ -10,7 +10,7 @@ use std::path::Path;
 /// Maximum length of a line of a response.
 const LINE_BYTES_MAX: usize = 256 << 20;
 
-/// A client for the admin API. It never retries, since commands need not be idempotent.
+/// A client for the admin API. It never retries, because admin commands may not be idempotent.
 pub struct AdminClient(SignedHttpClient);
 
 impl AdminClient {
@@ -55,7 +55,7 @@ impl AdminClient {
     }
 }
 
-/// The lines of a response.
+/// Reads a response body line by line, as it arrives.
 pub struct Lines {
     body: Incoming,
     buffer: Vec<u8>,

@@ -15,8 +15,9 @@ const BLOCK_BYTES: usize = 1_048_573;
 /// Size of an outgoing body frame.
 const FRAME_BYTES: usize = 256 << 10;
 
-/// Deterministic content, defined by a seed and a length. The first eight bytes are the seed; after
-/// that, byte *i* is `block[(seed + i) mod BLOCK_BYTES]`.
+/// Deterministic test data, defined by a seed and a length. The first eight bytes are the seed, in
+/// little-endian order. After that, byte *i* is `block[(seed + i) mod BLOCK_BYTES]`, where `block`
+/// is a fixed pseudo-random sequence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pattern {
     seed: u64,
@@ -77,8 +78,9 @@ impl Pattern {
         }
     }
 
-    /// Returns up to `max_len` bytes at `position`, without copying the block. The result is empty
-    /// at the end of the pattern.
+    /// Returns up to `max_len` bytes at `position`, without copying the block. The result may be
+    /// shorter, since it stops at the end of the seed or of the block. It is empty at the end of
+    /// the pattern.
     fn chunk_at(&self, position: u64, max_len: usize) -> Bytes {
         let chunk_len = usize::try_from(self.len.saturating_sub(position))
             .unwrap_or(usize::MAX)
@@ -139,7 +141,7 @@ impl Body {
         Self(BodyKind::Bytes(Full::default()))
     }
 
-    /// Streams a file. Its length is fixed when it is opened.
+    /// Creates a body that streams a file. The body's length is the file's size when it is opened.
     pub fn file(path: &std::path::Path) -> std::io::Result<Self> {
         let file = std::fs::File::open(path)?;
         let remaining_bytes = file.metadata()?.len();

@@ -70,7 +70,8 @@ use thiserror::Error;
 
 /// Timeout for establishing a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time allowed for a response to start, if the request transfers no data.
+/// Timeout for the start of a response. `response_timeout` extends it for a request that transfers
+/// data.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Slowest transfer rate that timeouts allow for, in bytes per second.
 const BYTES_PER_SECOND_MIN: u64 = 256 << 10;
@@ -94,7 +95,7 @@ pub enum ClientError {
     /// Connecting failed, so nothing was sent.
     #[error("{0}")]
     Unreachable(String),
-    /// The connection failed.
+    /// The connection failed after it was established, so the request may have been sent.
     #[error("{0}")]
     Connection(String),
     /// The server did not respond in time.
@@ -116,7 +117,7 @@ pub enum ClientError {
     Content(String),
 }
 
-/// A client for one bucket at one S3 endpoint.
+/// A minimal S3 client over HTTP, for one bucket at one endpoint. It never retries.
 #[derive(Clone)]
 pub struct S3 {
     bucket: String,
@@ -133,7 +134,7 @@ pub struct Answer {
 }
 
 impl Answer {
-    /// Returns a header's value, if it is present and is text.
+    /// Returns a header's value, or `None` if the header is missing or is not visible ASCII.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name)?.to_str().ok()
     }
@@ -161,8 +162,9 @@ impl S3 {
         Self::with_ca_bundle(endpoint, region, bucket, access_key, secret_key, None)
     }
 
-    /// Like `new`. For `https://`, the PEM file `ca_bundle` replaces the system's trust store: it
-    /// must contain the endpoint's certificate or its CA.
+    /// Like `new`, but if `ca_bundle` is given, an `https://` endpoint is verified against that PEM
+    /// file instead of the system's trust store. The file must contain the endpoint's certificate
+    /// or its CA.
     pub fn with_ca_bundle(
         endpoint: &str,
         region: &str,
@@ -221,7 +223,8 @@ impl S3 {
         self.service.send(request).await.map(drop)
     }
 
-    /// Returns the number of versions and delete markers on the first page of the listing.
+    /// Lists the versions of the keys under `prefix`, and returns only the number of versions and
+    /// delete markers on the first page.
     pub async fn list_versions(&self, prefix: &str) -> Result<usize, ClientError> {
         let mut request = UnsignedRequest::new(Method::GET, bucket_path(&self.bucket)?);
         request.query = [
@@ -248,7 +251,8 @@ impl S3 {
             .ok_or_else(|| ClientError::Malformed("the PUT response has no ETag header".to_owned()))
     }
 
-    /// Starts reading an object, or a range of it (first and last byte, inclusive).
+    /// Sends a GET for an object, or for a range of it (first and last byte, inclusive). Returns
+    /// the response with its body still unread.
     pub async fn get(
         &self,
         key: &str,
@@ -265,8 +269,9 @@ impl S3 {
             .await
     }
 
-    /// Sends an arbitrary request for an object, or for the bucket if `key` is `None`. Pass names
-    /// and values unencoded, and header names in lower case.
+    /// Sends an arbitrary request for an object, or for the bucket if `key` is `None`, and reads
+    /// the whole response. Pass query parameters without percent-encoding, and header names in
+    /// lower case.
     pub async fn ask(
         &self,
         method: &str,
@@ -359,7 +364,8 @@ impl S3 {
             .map(drop)
     }
 
-    /// Returns one page of a listing.
+    /// Returns one page of a ListObjectsV2 listing. `token` is the previous page's continuation
+    /// token.
     pub async fn list(
         &self,
         prefix: &str,

@@ -1,7 +1,7 @@
 //! Builds and sends HTTP requests, signed with SigV4 in the `Authorization` header.
 //!
-//! This module is independent of S3 operations. It builds paths without a URL library, because such
-//! a library would resolve `.` and `..` in a key. The result would be a validly signed request for
+//! This module is independent of specific S3 operations. It builds paths without a URL library,
+//! which would resolve `.` and `..` segments in a key and so produce a validly signed request for
 //! another object, another bucket, or the bucket itself.
 //!
 //! Invariants: a request is sent exactly as it was signed, and the signature covers every header
@@ -23,8 +23,9 @@ use tokio::time::timeout;
 
 /// TCP keepalive idle time and probe interval.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
-/// `TCP_USER_TIMEOUT`: the connection is closed if data or probes stay unacknowledged for this
-/// long. A gateway may stop reading for up to half this time while it waits for its nodes.
+/// `TCP_USER_TIMEOUT`: the connection is closed if data or keepalive probes stay unacknowledged for
+/// this long. It leaves a margin for a healthy gateway, which may stop reading from the socket for
+/// up to half this time while it waits for storage nodes.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum length of an error body that is read and reported.
 const ERROR_TEXT_BYTES_MAX: usize = 4096;
@@ -51,7 +52,7 @@ pub(crate) struct SignedHttpClient {
     access_key: String,
     secret_key: String,
     session_token: Option<String>,
-    /// The service name in signatures.
+    /// The service name in the SigV4 credential scope, such as `s3`.
     service: &'static str,
     response_base_timeout: Duration,
     pool: HttpPool,
@@ -99,8 +100,8 @@ impl SignedHttpClient {
         )
     }
 
-    /// Like `new`, but also accepts HTTPS endpoints, which are verified against `ca_bundle` or else
-    /// the system's trust store.
+    /// Like `new`, but also accepts HTTPS endpoints. Their certificates are verified against
+    /// `ca_bundle` or, if it is `None`, the system's trust store.
     pub(crate) fn with_tls(
         ca_bundle: Option<&Path>,
         service_config: &SignedHttpConfig<'_>,
@@ -278,8 +279,8 @@ fn malformed_error(error: impl Into<http::Error>) -> ClientError {
     ClientError::Malformed(error.into().to_string())
 }
 
-/// Reads up to `ERROR_TEXT_BYTES_MAX` of an error response's body. If the body fails or times out,
-/// returns what has arrived.
+/// Reads up to `ERROR_TEXT_BYTES_MAX` of an error response's body. If reading fails or times out,
+/// returns the text received so far.
 async fn read_error_text(mut body: Incoming) -> String {
     let mut text = Vec::new();
     while text.len() < ERROR_TEXT_BYTES_MAX
@@ -430,8 +431,8 @@ mod tests {
         assert!(authorization.contains(signed_headers), "{authorization}");
     }
 
-    /// Looks for the connection in `/proc/self/net/tcp`, where timer type `02` is the keepalive
-    /// timer.
+    /// Finds the client's socket in `/proc/self/net/tcp` and checks that its timer type is `02`,
+    /// the keepalive timer.
     #[tokio::test]
     async fn idle_connection_uses_keepalive() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();

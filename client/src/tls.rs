@@ -22,8 +22,8 @@ use tokio_rustls::rustls::{
 
 /// Maximum number of idle connections in the pool.
 const IDLE_CONNECTIONS_MAX: usize = 256;
-/// Maximum number of response headers. It is higher than the number of headers that a gateway can
-/// store for an object.
+/// Maximum number of response headers. It exceeds the number that a gateway can store with an
+/// object, so that every object can be read back.
 const HEADERS_MAX: usize = 2048;
 
 /// A connection pool for one service, shared between clones.
@@ -63,7 +63,8 @@ fn build_client<C: Connect + Clone>(connector: C) -> Client<C, Body> {
         .build(connector)
 }
 
-/// Builds a TLS configuration that trusts `ca_bundle`, or else the system's trust store.
+/// Builds a TLS configuration that trusts the certificates in `ca_bundle` or, if it is `None`, the
+/// system's trust store.
 pub(crate) fn build_tls_config(ca_bundle: Option<&Path>) -> Result<ClientConfig, ClientError> {
     let trusted_certs = match ca_bundle {
         Some(path) => read_certificates(path)?,
@@ -136,8 +137,9 @@ impl ServerCertVerifier for CertVerifier {
             now,
         );
         match result {
-            // This is rustls's error for a CA certificate. rustls has already checked the validity
-            // period, but not the server name, so check the name here.
+            // rustls returns this error if the server presents a CA certificate as its own. At that
+            // point it has checked the validity period but not the server name, so check the name
+            // here.
             Err(rustls::Error::InvalidCertificate(CertificateError::Other(_)))
                 if self.trusted_certs.contains(end_entity) =>
             {

@@ -1,8 +1,8 @@
-//! The types of `tenfour-rdma` and `tenfour-types` that programs reach through `tenfour-client`, as
-//! they were in release be64bb09. `released/be64bb09/api.rs` covers the SDK's own types.
+//! Pins the types of `tenfour-rdma` and `tenfour-types` that `tenfour-client` exposes in its public
+//! API, as they were in release be64bb09. `released/be64bb09/api.rs` covers the SDK's own types.
 //!
-//! The patterns have no `..` and the matches no wildcard, so a renamed or added field or variant
-//! breaks this file, as it would break a user's program.
+//! No pattern here uses `..` and no match has a wildcard arm, so renaming or adding a field or
+//! variant breaks this file, as it would break a user's program.
 #![allow(
     dead_code,
     unused_variables,

@@ -13,7 +13,7 @@ use tenfour_client::native::{
 
 fn assert_spawnable(_: impl Future<Output = ()> + Send + 'static) {}
 
-/// Makes every call as an application would, with the task owning its client.
+/// Makes every SDK call as an application would, from a task that owns its `Client`.
 #[expect(dead_code, reason = "only checked at compile time")]
 fn assert_every_call_is_spawnable(client: &Client, device_region: &DeviceRegion) {
     let clone_client = || client.clone();

@@ -21,25 +21,26 @@ const BOOTSTRAP_WARNING_DELAY: Duration = Duration::from_secs(5);
 /// Default directory of `tenfour up`.
 const DEFAULT_DATA_DIR: &str = "tenfour-data";
 /// Configuration files in `/etc/tenfour` that commands try, in order. `gateway.toml` comes first,
-/// since the files of other roles name neither the master key nor the metrics socket.
+/// because node and metadata files do not give the master key file or the metrics socket.
 const CONFIG_FILE_SEARCH_ORDER: [&str; 4] =
     ["gateway.toml", "cluster.toml", "meta.toml", "node.toml"];
 
-/// Options that select a cluster for direct access. The user must be able to read its cluster key.
+/// Options that select the cluster to which a command connects directly. The user must be able to
+/// read the cluster key.
 #[derive(clap::Args, Clone, Debug)]
 pub struct ClusterOptions {
     /// Data directory of a cluster run by `tenfour up` [default: ./tenfour-data, if it exists].
     #[arg(long, value_name = "DIR", global = true)]
     pub data: Option<PathBuf>,
-    /// Configuration file of any process of the cluster, instead of --data [default: the one in
-    /// /etc/tenfour].
+    /// Configuration file of any process of the cluster, instead of --data [default: a
+    /// configuration file in /etc/tenfour].
     #[arg(long, value_name = "FILE", global = true)]
     pub config: Option<PathBuf>,
 }
 
 impl ClusterOptions {
-    /// Returns the cluster that the options name. Without options, tries `./tenfour-data`, then the
-    /// configuration in `/etc/tenfour`.
+    /// Returns the cluster that `--data` or `--config` selects. If neither is given, tries
+    /// `./tenfour-data`, then the configuration files in `/etc/tenfour`.
     pub fn find(&self) -> Option<ClusterArguments> {
         let data = self.data.clone().unwrap_or_else(|| DEFAULT_DATA_DIR.into());
         let config =
@@ -63,7 +64,7 @@ impl ClusterOptions {
     }
 }
 
-/// The cluster to connect to.
+/// Location of the selected cluster's configuration, as resolved from `ClusterOptions`.
 #[derive(Clone, Debug)]
 pub struct ClusterArguments {
     /// Data directory of a cluster run by `tenfour up`.
@@ -137,7 +138,7 @@ pub(crate) fn cluster_section(
     }
 }
 
-/// The metadata replicas respond, but are still waiting for one of them to bootstrap the cluster.
+/// The metadata replicas are responding, but none of them has bootstrapped the cluster yet.
 #[derive(Clone, Copy, Debug)]
 pub struct NotBootstrappedError;
 
@@ -184,8 +185,8 @@ async fn connect_with_scope(section: &ClusterSection, scope: ConfigScope) -> Res
 /// Like [`connect`], but retries for up to `max_wait`, until a replica responds and the cluster is
 /// bootstrapped. Intended for processes that start at the same time as the replicas.
 ///
-/// Errors that an operator must fix (another cluster's key, a missing file) are retried with
-/// exponential backoff, and logged once a minute.
+/// Errors that an operator must fix, such as a wrong or missing cluster key, are retried with
+/// exponential backoff and logged once a minute.
 pub async fn connect_within(section: &ClusterSection, max_wait: Duration) -> Result<Metadata> {
     connect_with_scope_and_retry(section, ConfigScope::Full, max_wait).await
 }
@@ -287,7 +288,8 @@ mod tests {
                 && wrong_key_error.contains("cluster.key"),
             "{wrong_key_error}"
         );
-        // Attempts are made no earlier than at 0, 100, 300, 700, 1,500 and 3,100 ms.
+        // With backoff, the attempts start at 0, 100, 300, 700, 1,500 and 3,100 ms at the earliest,
+        // and the sixth is past the 2 s deadline.
         assert!(
             (1..=6).contains(&attempt_count.load(Ordering::Relaxed)),
             "expected 1 to 6 connection attempts with backoff, but counted {attempt_count:?}"

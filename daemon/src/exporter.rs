@@ -1,9 +1,9 @@
 //! `tenfour exporter`: serves the cluster's state and the gateways' metrics to Prometheus.
 //!
-//! One exporter per cluster is enough, because the nodes report to the metadata replicas. It can
-//! run on any machine that can reach the replicas. A gateway's metrics, however, are available only
-//! on the gateway's machine, and only to the user that runs the gateway. No state is kept between
-//! scrapes, so running several exporters is harmless.
+//! One exporter per cluster is enough, because the nodes report their state to the metadata
+//! replicas. The exporter can run on any machine that can reach the replicas. However, it can read
+//! a gateway's metrics only if it runs on that gateway's machine, as the same user. No state is
+//! kept between scrapes, so running several exporters is harmless.
 
 use crate::config::{self, ClusterSection, GatewayFile};
 use crate::connect::{ClusterArguments, ClusterOptions, connect};
@@ -26,8 +26,9 @@ use tokio::time::timeout;
 
 /// Timeout for the metadata queries of a scrape; below Prometheus's default of 10 s.
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(8);
-/// Timeout of each step of a scrape: waiting for heartbeats, and scanning for misplaced shards. It
-/// is not multiplied by `timeout_scale`, because Prometheus's own timeout is fixed.
+/// Timeout for each of the two slow steps of a scrape: waiting for node heartbeats, and scanning
+/// for misplaced shards. It is not multiplied by `timeout_scale`, because Prometheus's own timeout
+/// is fixed.
 const STEP_TIMEOUT: Duration = Duration::from_secs(3);
 const BUCKET_USAGE_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -151,13 +152,13 @@ impl Exporter {
     }
 }
 
-/// Returns the metrics sockets of this machine's gateways: those of `tenfour up`, or the one
-/// configured by `--config`.
+/// Returns the metrics sockets of this machine's gateways: all gateways of a `tenfour up` cluster,
+/// or the one gateway in the `--config` file.
 pub fn gateway_sockets(cluster: &ClusterArguments) -> Result<Vec<PathBuf>> {
     let Some(config_path) = &cluster.config else {
         return counter_sockets(&cluster.data);
     };
-    // `--config` may name another process's file; there is then no gateway to query.
+    // `--config` may name a node's or replica's file, in which case there is no gateway to query.
     let gateway_file = config::read_process_config::<GatewayFile>(config_path, None).ok();
     Ok(gateway_file
         .and_then(|gateway| gateway.counters)
@@ -165,7 +166,7 @@ pub fn gateway_sockets(cluster: &ClusterArguments) -> Result<Vec<PathBuf>> {
         .collect())
 }
 
-/// Returns the text of a single scrape.
+/// Scrapes once, without per-bucket metrics, and returns the page in Prometheus text format.
 pub async fn scrape_once(cluster: &ClusterArguments) -> Result<String> {
     let section = cluster.load_cluster_section()?;
     let exporter = Exporter {

@@ -47,8 +47,8 @@ pub fn write_private_text(path: &Path, text: &str) -> Result<()> {
         }
         _ => {}
     }
-    // Create the file exclusively. Following a symlink that an attacker put there could overwrite
-    // another file or leak the contents.
+    // Create the file exclusively (`O_EXCL`). Otherwise a symlink planted at the temporary path
+    // could make this write overwrite another file or leak the contents.
     let mut file = File::options()
         .write(true)
         .create_new(true)

@@ -1,8 +1,9 @@
 //! Resolves listen addresses, which operators give as IP addresses or host names.
 //!
-//! A host name to listen on is resolved immediately, and must resolve to a local address other than
-//! loopback. On some systems, such as Debian, `/etc/hosts` maps the machine's own name only to
-//! loopback. In that case, services that authenticate all peers listen on all addresses instead.
+//! A host name is resolved immediately, and must resolve to an address of this machine. Except for
+//! `localhost`, that address must not be loopback. On some systems, such as Debian, `/etc/hosts`
+//! maps the machine's own name only to loopback. In that case, services that authenticate all peers
+//! listen on all addresses instead.
 
 use anyhow::{Context, Result};
 use std::net::{IpAddr, SocketAddr, TcpListener, ToSocketAddrs};
@@ -37,7 +38,7 @@ pub fn parse_listen_address(text: &str) -> Result<SocketAddr> {
     listen_address(&text.parse()?)
 }
 
-/// Parses an IP address or a local host name, without a port.
+/// Parses an IP address, or resolves a host name of this machine. `text` has no port.
 pub fn parse_ip(text: &str) -> Result<IpAddr> {
     let text = text.trim();
     match text.trim_start_matches('[').trim_end_matches(']').parse() {

@@ -71,6 +71,6 @@ async fn serve_connection(
     let connection = http1::Builder::new()
         .keep_alive(false)
         .serve_connection(TokioIo::new(stream), service);
-    // An error here only means that the client disconnected.
+    // Ignore errors: they only mean that the client disconnected, misbehaved or was too slow.
     drop(timeout(CONNECTION_TIMEOUT, connection).await);
 }

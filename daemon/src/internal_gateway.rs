@@ -24,7 +24,7 @@ fn gateway_config(section: &ClusterSection, fabric: Fabric) -> Result<GatewayCon
     })
 }
 
-/// Like `with_gateway`, with the default configuration.
+/// Like `with_gateway`, but builds a default gateway configuration from `section` and `fabric`.
 pub async fn with_internal_gateway<T>(
     section: &ClusterSection,
     fabric: Fabric,
@@ -33,8 +33,9 @@ pub async fn with_internal_gateway<T>(
     with_gateway(gateway_config(section, fabric)?, work).await
 }
 
-/// Runs `work` with an in-process gateway. The gateway is shut down even if `work` fails or is
-/// interrupted, because a leftover lease would delay garbage collection.
+/// Runs `work` with an in-process gateway. The gateway is shut down even if `work` fails or a
+/// signal interrupts it, because its lease in the metadata service would otherwise remain and delay
+/// garbage collection.
 pub async fn with_gateway<T>(
     mut config: GatewayConfig,
     work: impl AsyncFnOnce(&Gateway) -> Result<T>,

@@ -1,7 +1,7 @@
-//! Logging to standard error, filtered by level and target.
+//! Logging to standard error, filtered by level and `tracing` target (module path).
 //!
-//! The systemd journal reads a number in angle brackets at the start of a line as its priority
-//! (`sd-daemon(3)`). That prefix is written only when standard error is the journal.
+//! The systemd journal reads a number in angle brackets at the start of a line as the line's
+//! priority (`sd-daemon(3)`). That prefix is written only when standard error is the journal.
 //!
 //! The level and format can change at run time. The configuration file takes precedence over the
 //! environment.
@@ -31,12 +31,12 @@ const FILTER_ENV_VAR: &str = "TENFOUR_LOG";
 const FORMAT_ENV_VAR: &str = "TENFOUR_LOG_FORMAT";
 /// Default log level of server processes.
 pub const SERVER_DEFAULT_LEVEL: &str = "info";
-/// Default log levels of noisy libraries. A filter that names a library explicitly overrides its
-/// level.
+/// Default log levels of noisy libraries. An explicit directive for a library in the log filter
+/// overrides its default.
 const LIBRARY_LEVELS: &str = "fjall=warn,lsm_tree=warn,openraft=off,sled=warn,hyper_util=warn";
 /// Output of the `s3s` library is never logged. On a signature mismatch, `s3s` logs the expected
-/// signature, which would let readers of the log impersonate any user. It also logs every rejected
-/// request as an error.
+/// signature, which would let readers of the log impersonate any user. The library also logs every
+/// rejected request as an error.
 const SUPPRESSED_TARGET: &str = "s3s";
 
 /// Maps each crate of an earlier release to the crates that were later split from it. A log filter
@@ -325,7 +325,8 @@ fn as_json(
     line.to_string()
 }
 
-/// Parses `level` and `target=level` directives, which override `LIBRARY_LEVELS`.
+/// Parses a comma-separated list of `level` and `target=level` directives, applied on top of
+/// `LIBRARY_LEVELS`. `option_name` is only used in error messages.
 fn parse_filter(option_name: &str, directives: &str) -> Result<Targets> {
     let (mut filter, mut inherited_filter) = (Targets::new(), Targets::new());
     for directive in LIBRARY_LEVELS
@@ -353,14 +354,15 @@ fn parse_filter(option_name: &str, directives: &str) -> Result<Targets> {
             None => filter.with_default(level),
         };
     }
-    // A directive that names a split crate overrides the level inherited from its original crate.
+    // Add the explicit directives last, so that a directive for a split-off crate overrides the
+    // level that it inherits from the original crate.
     inherited_filter.extend(filter.iter());
     let filter = inherited_filter.with_default(filter.default_level().unwrap_or(LevelFilter::OFF));
     Ok(filter.with_target(SUPPRESSED_TARGET, LevelFilter::OFF))
 }
 
-/// For each crate that was split from the crate of `target`, returns `target`'s module path under
-/// that crate's name.
+/// Returns the equivalents of `target` in the crates that were split from its crate. For example,
+/// `tenfour_cli::process` yields `tenfour_daemon::process`.
 fn inherited_targets(target: &str) -> impl Iterator<Item = String> {
     let (target_crate, module_path) = target.split_at(target.find("::").unwrap_or(target.len()));
     let split_crates = SPLIT_CRATES

@@ -3,8 +3,10 @@
 //!
 //! An unmounted mount point looks like any other empty directory. The checks therefore rely on what
 //! the host declares (`/etc/fstab`, systemd mount units), and on the convention that disks are
-//! mounted below `/mnt` or `/media`. Functions with a `root` parameter read these files below that
-//! directory, which is `/` except in tests.
+//! mounted below `/mnt` or `/media`.
+//!
+//! A `root` parameter is the directory below which all system paths are looked up. It is `/` except
+//! in tests.
 
 use anyhow::{Result, bail};
 use std::fs;
@@ -69,8 +71,9 @@ pub fn find_mount<'a>(mounts: &'a [Mount], dir: &Path) -> Option<&'a Mount> {
         .max_by_key(|mount| mount.mount_point.components().count())
 }
 
-/// Finds a mount point at or above `dir` that is declared but not mounted. Returns it with the file
-/// that declares it. `current_mount` is the file system that contains `dir` now.
+/// Finds a mount point at or above `dir` that is declared but not mounted. Returns the mount point
+/// and the path of the file that declares it. `current_mount` is the file system that contains
+/// `dir` now.
 pub fn find_missing_mount(
     root: &Path,
     dir: &Path,
@@ -124,13 +127,15 @@ pub fn find_missing_mount(
     })
 }
 
-/// Fails if the host declares a mount point above `dir` that is not mounted.
+/// Fails if `/etc/fstab` or a systemd unit declares a mount point at or above `dir`, and nothing is
+/// mounted there.
 pub fn require_declared_mounts(dir: &Path) -> Result<()> {
     DirLocation::new(Path::new("/"), dir)
         .map_or(Ok(()), |location| location.check_declared_mounts())
 }
 
-/// Fails if a new disk or metadata store in `dir` would be written into an unmounted mount point.
+/// Fails if a new disk or metadata store in `dir` would be written into an unmounted mount point: a
+/// declared one, or one that looks like a mount point below `/mnt` or `/media`.
 pub fn require_mounted(dir: &Path) -> Result<()> {
     DirLocation::new(Path::new("/"), dir).map_or(Ok(()), |location| location.check_mounted())
 }
@@ -191,11 +196,12 @@ impl<'a> DirLocation<'a> {
         Ok(())
     }
 
-    /// Whether the path looks like an unmounted mount point: it leads through a missing or empty
-    /// directory below `/mnt` or `/media`.
+    /// Whether the path looks like an unmounted mount point. That is the case if it is below `/mnt`
+    /// or `/media`, and its deepest existing directory below them is empty, or there is no such
+    /// directory.
     ///
-    /// An existing directory two or more levels below `/mnt` or `/media` is assumed to be
-    /// intentional, even if it is empty.
+    /// As an exception, if the path itself exists and is two or more levels below `/mnt` or
+    /// `/media`, it is assumed to be intentional, even if it is empty.
     fn looks_like_mount_point(&self) -> bool {
         let Some(relative_path) = MOUNT_PARENTS
             .iter()

@@ -7,8 +7,8 @@ pub fn print(header: &[&str], rows: &[Vec<String>]) {
     println!("{}", render(header, rows));
 }
 
-/// Formats an aligned table. Numeric columns are right-aligned, except for the first column.
-/// Control characters are escaped.
+/// Formats an aligned table. Numeric columns are right-aligned, but the first column is always
+/// left-aligned. Control characters are escaped.
 pub fn render(header: &[&str], rows: &[Vec<String>]) -> String {
     let escape_row = |row: &Vec<String>| {
         row.iter()

@@ -25,7 +25,7 @@ pub fn header(name: &str, size: usize, mtime: u64) -> io::Result<[u8; BLOCK_BYTE
     write_field(116, b"0000000\0");
     write_field(124, format!("{size:011o}\0").as_bytes());
     write_field(136, format!("{mtime:011o}\0").as_bytes());
-    // The checksum is computed with its own field filled with spaces.
+    // As ustar requires, the checksum is computed with the checksum field filled with spaces.
     write_field(148, b"        ");
     write_field(156, b"0");
     write_field(257, b"ustar\x0000");

@@ -10,17 +10,17 @@ use tenfour_placement::{ClusterMap, NodeState};
 use tenfour_report::stripes::fetch_page;
 use tenfour_types::{ShardIndex, StripeRow};
 
-/// Number of stripe rows fetched and verified per batch.
+/// Number of stripe table rows fetched and verified per batch.
 const BATCH_STRIPES: u32 = 1024;
 
-/// Summary of the number of intact shards per stripe.
+/// Summary of the stripes' widths. A stripe's width is its number of intact shards.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WidthSummary {
     pub stripes: usize,
     /// Stripes with all their shards durable and intact.
     pub full_width_stripes: usize,
-    /// Highest number of missing or damaged shards in any stripe. A stripe that lacks more than
-    /// four is unreadable.
+    /// Highest number of missing or damaged shards in any stripe. A stripe that has lost more than
+    /// four shards is unreadable.
     pub max_missing: usize,
 }
 
@@ -50,8 +50,8 @@ pub async fn verify_all(gateway: &Gateway) -> Result<WidthSummary> {
     Ok(summary)
 }
 
-/// Makes the nodes verify every shard of these stripes. Stripes deleted since their rows were read
-/// are not counted.
+/// Makes the nodes verify every shard of the stripes in `rows`. Stripes that were deleted after
+/// their rows were read are not counted.
 pub async fn verify_widths(gateway: &Gateway, rows: &[StripeRow]) -> Result<WidthSummary> {
     let mut summary = WidthSummary::default();
     verify_rows(gateway, rows, &mut summary).await?;
@@ -71,7 +71,8 @@ async fn verify_rows(
             .zip(intact_counts)
             .partition(|(row, intact_count)| *intact_count == row.shape().total_shards());
         // A shard reported as missing may have been moved, or deleted with its object, after the
-        // stripe's row was read.
+        // stripe's row was read. Reread the rows, and verify once more those that could have more
+        // intact shards.
         let degraded_rows = refresh_rows(gateway.metadata(), degraded_rows).await?;
         let map = gateway.metadata().map();
         let (confirmed_degraded_rows, rows_to_recheck): (Vec<_>, Vec<_>) =
@@ -103,7 +104,7 @@ fn count_reachable_shards(map: &ClusterMap, row: &StripeRow) -> usize {
 }
 
 /// Rereads each stripe's placement from the metadata service, and drops stripes that were deleted.
-/// The count of intact shards paired with each row is kept.
+/// Each row keeps the intact shard count that it is paired with.
 async fn refresh_rows(
     metadata: &Metadata,
     rows: Vec<(StripeRow, usize)>,

@@ -3,8 +3,8 @@
 use super::root::HostRoot;
 use tenfour_daemon::mounts::Mount;
 
-/// Returns the disk and partition that back `mount`, or `None` if the mount is not backed by a
-/// single disk.
+/// Returns the disk and partition on which `mount` is stored, or `None` if the mount is not on a
+/// single block device.
 pub fn backing_disk(root: &HostRoot, mount: &Mount) -> Option<BlockDevice> {
     let partition_dir = root
         .path(format!("sys/dev/block/{}", mount.device))
@@ -23,7 +23,7 @@ pub fn backing_disk(root: &HostRoot, mount: &Mount) -> Option<BlockDevice> {
     })
 }
 
-/// A disk in `/sys`.
+/// A disk, as it appears in sysfs.
 pub struct BlockDevice {
     /// The device name, such as `sda`.
     pub name: String,

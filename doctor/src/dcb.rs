@@ -1,4 +1,5 @@
-//! Queries a NIC's DCB traffic class settings over netlink, like `dcb pfc show` and `dcb app show`.
+//! Queries a NIC's Data Center Bridging (DCB) traffic class settings over netlink, like `dcb pfc
+//! show` and `dcb app show`.
 //!
 //! Constants and structures are from the kernel's include/uapi/linux/dcbnl.h and rtnetlink.h.
 
@@ -30,7 +31,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The DCB settings and counters of an interface.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct TrafficClasses {
-    /// Bitmask of the priorities with PFC enabled; `None` if the driver does not report it.
+    /// Bitmask of the priorities with Priority Flow Control (PFC) enabled; `None` if the driver
+    /// does not report it.
     pub pfc_priorities: Option<u8>,
     /// Pause frames sent and received, per priority.
     pub pause_frames: [(u64, u64); 8],
@@ -129,7 +131,8 @@ fn parse_pfc(value: &[u8], classes: &mut TrafficClasses) -> Option<()> {
     Some(())
 }
 
-/// Parses `struct dcb_app` entries: selector, priority and protocol (here the DSCP value).
+/// Parses `struct dcb_app` entries, each a selector, a priority and a `protocol` field. Keeps only
+/// DSCP entries, whose `protocol` field holds the DSCP value.
 fn parse_app_table(table: &[u8], classes: &mut TrafficClasses) {
     for (_, entry) in
         parse_attributes(table).filter(|(attribute_type, _)| *attribute_type == DCB_ATTR_IEEE_APP)
@@ -208,7 +211,8 @@ mod tests {
         assert!(parse_response(&[0; 7]).is_err());
     }
 
-    /// The loopback device does not support DCB, so a well-formed request gets a specific error.
+    /// The loopback device does not support DCB, so the kernel rejects a well-formed request with
+    /// `EOPNOTSUPP` (or `EPERM`), and not as malformed.
     #[test]
     fn kernel_accepts_the_request() {
         let errno = query_traffic_classes("lo").unwrap_err().raw_os_error();

@@ -1,4 +1,4 @@
-//! Lists the ports of this host's RDMA devices, using the same code as the fabric.
+//! Lists the ports of this host's RDMA devices, using the same code as the servers' RDMA transport.
 
 use super::root::HostRoot;
 pub use tenfour_rdma::{PortKind as Kind, RdmaPort};

@@ -1,5 +1,6 @@
-//! Checks the directories of nodes and metadata replicas: that their disks are mounted and not
-//! shared, have free space, and make flushed writes durable.
+//! Checks the data directories of nodes and metadata replicas. Each directory's disk must be
+//! mounted, not be shared with another of the node's directories, have free space, and make flushed
+//! writes durable.
 
 use super::block_device::backing_disk;
 use super::finding::Finding;
@@ -69,8 +70,9 @@ pub fn check(root: &HostRoot, host_config: &HostConfig) -> Vec<Finding> {
     findings
 }
 
-/// Detects an unmounted disk, whose directory would end up on the system disk. Also repeats the
-/// capacity check that a node runs at startup.
+/// Returns a fatal finding if the disk is not mounted, so that its directory would end up on the
+/// system disk. A configured capacity that exceeds the file system's size is also taken as a sign
+/// of that, as a node does at startup.
 fn check_disk_is_mounted(root: &HostRoot, disk: &Disk, mount: &Mount) -> Option<Finding> {
     let dir_path = disk.dir.display();
     if let Some((mount_point, declaring_file)) =
@@ -337,8 +339,9 @@ mod tests {
         30 28 8:1 / /mnt/disk-1 rw,noatime - ext4 /dev/sda1 rw\n\
         31 28 8:1 / /mnt/disk-2 rw,noatime - ext4 /dev/sda1 rw,nobarrier\n";
 
-    /// Runs the checks for a host that has a node with the directories `dirs`, and a metadata
-    /// replica. All directories are on `sda1`, except those under `/srv`.
+    /// Runs the checks for a host that has a metadata replica, and a node with the directories
+    /// `dirs`. All directories are on `sda1`, except those under `/srv`, which are on the root file
+    /// system. `files` adds to or overrides the host's files.
     fn run_checks(files: &[(&str, &str)], dirs: &[&str], capacity: u64) -> Vec<Finding> {
         let disk_files = [
             ("proc/self/mountinfo", MOUNTS),

@@ -60,7 +60,8 @@ impl Finding {
         Self::new(Severity::Ok, topic, text)
     }
 
-    /// Turns a fatal finding into a warning. Used when the cluster has a fallback.
+    /// Turns a fatal finding into a warning, for problems that the cluster can work around. Other
+    /// severities are unchanged.
     pub fn downgrade_to_warning(self) -> Self {
         Self {
             severity: self.severity.max(Severity::Warning),

@@ -1,11 +1,12 @@
 //! `tenfour doctor`: checks a host, or the network path between two hosts, for problems that would
 //! affect a cluster, especially one that uses RDMA.
 //!
-//! Start at [`run`], which runs the checks and prints their findings. Host checks have a module for
-//! each subject, such as `devices`, `disks` and `limits`; `pair` checks the path between two hosts.
+//! Start reading at [`run`], which runs the checks and prints their findings. Host checks have a
+//! module for each subject, such as `devices`, `disks` and `limits`; `pair` checks the network path
+//! between two hosts.
 //!
-//! Each check reads files under a `HostRoot` and returns `Finding`s; none changes anything.
-//! Checks that cannot be run are reported too.
+//! Each check reads files under a `HostRoot` and returns `Finding`s. No check changes anything. A
+//! check that cannot be run is reported as a finding too.
 
 mod block_device;
 mod dcb;
@@ -42,11 +43,12 @@ pub struct DoctorArguments {
     /// files in /etc/tenfour.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// The host to check, if the file covers all hosts. Defaults to this machine's host name.
+    /// Which host's section of a shared configuration file to check. Defaults to this machine's
+    /// host name.
     #[arg(long, value_name = "NAME", env = "TENFOUR_HOST")]
     host: Option<String>,
-    /// Check the network path to another host instead. `tenfour doctor --serve` must be running
-    /// there.
+    /// Check the network path to another host instead of checking this host. `tenfour doctor
+    /// --serve` must be running on the other host.
     #[arg(long, value_name = "ADDRESS")]
     peer: Option<String>,
     /// Serve `tenfour doctor --peer` requests from other hosts until Ctrl-C. Without an address,
@@ -113,9 +115,10 @@ pub async fn run(arguments: DoctorArguments) -> Result<()> {
     }
 }
 
-/// Turns a failure to load the files in /etc/tenfour into a finding. A permission error is reported
-/// as unchecked, because it is expected when `doctor` runs as a different user than the servers.
-/// Any other error is fatal, since it would also keep the servers from starting.
+/// Turns a failure to load the configuration files in /etc/tenfour into a finding. A permission
+/// error gets the severity `Unchecked`, because it is expected when `doctor` runs as a different
+/// user than the servers. Any other error is fatal, since it would also keep the servers from
+/// starting.
 fn config_error_finding(error: &anyhow::Error) -> Finding {
     let mut causes = error
         .chain()
@@ -219,7 +222,8 @@ fn format_fix_script(findings: &[Finding]) -> String {
         } else {
             ""
         };
-        // Every line becomes a comment: a finding may quote a configuration file over several lines.
+        // Comment out every line of the description, which may quote several lines of a
+        // configuration file that the shell must not run.
         let description = format!("{}: {}{no_fix_note}", finding.topic, finding.text);
         let comments = description.lines().map(|line| format!("# {line}"));
         let lines: Vec<String> = comments.chain(finding.commands.clone()).collect();
@@ -374,7 +378,7 @@ mod tests {
         assert!(format_text(&[]).contains("no problems found"));
     }
 
-    /// This test must pass on any machine, so it checks only the kernel finding.
+    /// This test must pass on any machine, so it asserts only that the kernel version is reported.
     #[test]
     fn checks_run_on_this_machine() {
         let findings = run_checks(

@@ -29,7 +29,7 @@ struct Limits {
 /// Where the limits come from, which determines how to raise them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum LimitSource {
-    /// A running process started by systemd.
+    /// A running process that belongs to tenfour's systemd service.
     Process,
     /// The systemd unit file, used when the process is not running.
     UnitFile,
@@ -100,7 +100,8 @@ fn read_process_limits(root: &HostRoot, pid: &str, source: LimitSource) -> Optio
         let line = text.lines().find_map(|line| line.strip_prefix(name))?;
         parse_limit(line.split_whitespace().nth(column)?)
     };
-    // Use the hard limit for open files: each process raises its own soft limit.
+    // Use the hard limit for open files, because each tenfour process raises its soft limit to the
+    // hard limit.
     Some(Limits {
         memlock: read_limit("Max locked memory", 0)?,
         nofile: read_limit("Max open files", 1)?,
@@ -169,8 +170,8 @@ fn parse_limit(text: &str) -> Option<u64> {
     digits.parse::<u64>().ok()?.checked_mul(1 << shift)
 }
 
-/// Checks the locked memory limit. A low limit is only a warning unless RDMA is required, since the
-/// process falls back to another transport.
+/// Checks the locked memory limit. A limit that is too low is fatal if RDMA is required, and
+/// otherwise only a warning, because the process then falls back to another transport.
 fn check_memlock(role: &Role, limits: Limits, needs_rdma: bool) -> Option<Finding> {
     let Role {
         name: role_name,
@@ -233,8 +234,8 @@ fn with_limit_fix(
     let shell_fix = format!(
         "echo 'tenfour - {limit_name} {}' >> /etc/security/limits.d/tenfour.conf",
         match limit_name {
-            // The kernel rejects a limit above `fs.nr_open`, so "unlimited" would break every
-            // login.
+            // The kernel rejects an open file limit above `fs.nr_open`, so "unlimited" would break
+            // every login of this user.
             "nofile" => "524288",
             _ => "unlimited",
         }
@@ -275,8 +276,8 @@ fn check_huge_pages(
         );
         return Some(Finding::ok(TOPIC, text));
     }
-    // RDMA buffers request transparent huge pages with `madvise`, so the mode `advise` is enough
-    // (kernel: Documentation/admin-guide/mm/transhuge.rst).
+    // RDMA buffers request transparent huge pages with `madvise`, so setting `shmem_enabled` to
+    // `advise` is enough (kernel: Documentation/admin-guide/mm/transhuge.rst).
     let thp_file = "sys/kernel/mm/transparent_hugepage/shmem_enabled";
     let Some(mode) = root.read_text(thp_file) else {
         return Some(Finding::unchecked(

@@ -14,7 +14,8 @@ pub const MTU_MIN: u64 = 4096 + 96;
 /// `MTU_MIN` rounded up, as recommended in the manual.
 const MTU_RECOMMENDED: u64 = 4200;
 
-/// Runs all link checks. If the cluster may fall back to TCP, no finding is fatal.
+/// Runs all link checks. Unless the configuration requires RDMA, fatal findings become warnings,
+/// because the cluster can fall back to TCP.
 pub fn check(root: &HostRoot, ports: &[RdmaPort], host_config: &HostConfig) -> Vec<Finding> {
     if ports.is_empty() {
         return vec![no_device_finding(root, host_config.needs_rdma)];

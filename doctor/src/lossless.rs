@@ -8,7 +8,7 @@ use super::root::HostRoot;
 use std::io;
 
 const TOPIC: &str = "lossless";
-/// The priority that vendors' guides recommend for RDMA traffic (docs/operations/rdma.md).
+/// The 802.1p priority that NIC vendors recommend for RDMA traffic (docs/operations/rdma.md).
 const PRIORITY_RECOMMENDED: u8 = 3;
 /// Packet loss counters of mlx5 (kernel: drivers/infiniband/hw/mlx5/counters.c) and Soft-RoCE
 /// (sw/rxe/rxe_hw_counters.c).
@@ -20,7 +20,9 @@ const LOSS_COUNTERS: [&str; 5] = [
     "rcvd_seq_err",
 ];
 
-/// Runs all checks. `query_classes` returns an interface's DCB settings.
+/// Runs all checks. `traffic_class` is the IP traffic class (ToS) byte of RDMA packets; its upper
+/// six bits are the DSCP. `query_classes` returns an interface's Data Center Bridging (DCB)
+/// settings.
 pub fn check(
     root: &HostRoot,
     ports: &[RdmaPort],

@@ -102,7 +102,8 @@ fn check_endpoint(
             );
             // Commands that stop the process are commented out, since it may well be in use.
             Finding::fatal(TOPIC, text).with_fix(match process.service(root) {
-                // docker-proxy serves one container; stopping its service would stop all of them.
+                // For a port published by Docker, only show the container: stopping docker-proxy's
+                // service (Docker itself) would stop every container.
                 _ if process.name == "docker-proxy" => format!("docker ps --filter publish={port}"),
                 Some(service) => format!("# systemctl disable --now {service}"),
                 None => format!("# kill {}", process.pid),

@@ -7,7 +7,7 @@ use std::path::Path;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Process {
     pub pid: u32,
-    /// The executable's name, truncated to 15 characters.
+    /// The executable's name from `/proc/PID/comm`, which the kernel truncates to 15 characters.
     pub name: String,
     /// For a tenfour process, its subcommand, such as `node` or `meta`.
     pub role: Option<String>,

@@ -32,12 +32,13 @@ pub struct Role {
     pub name: &'static str,
     /// Listen addresses, excluding Unix sockets.
     pub endpoints: Vec<ListenEndpoint>,
-    /// A node's addresses for direct reads (`client_listen`), which `endpoints` does not include.
+    /// Addresses on which clients read from a node directly, bypassing the gateway
+    /// (`client_listen`). Not included in `endpoints`.
     pub client_endpoints: Vec<ListenEndpoint>,
     pub disks: Vec<Disk>,
     /// Memory that the process allocates with its configured options, in bytes.
     pub memory_bytes: u64,
-    /// The part of `memory_bytes` that an RDMA device locks.
+    /// The part of `memory_bytes` that is registered with the RDMA device, and so locked in RAM.
     pub registered_bytes: u64,
     /// Number of file descriptors that the process may need.
     pub file_descriptor_count: u64,
@@ -156,8 +157,8 @@ impl HostConfig {
     }
 }
 
-/// Returns whether the file at `config_path` can configure this kind of process. The file shared by
-/// all hosts can configure every kind.
+/// Returns whether the file at `config_path` can configure the role `T::ROLE`. A shared
+/// (cluster-wide) file can configure every role; a single-process file is recognised by its keys.
 fn configures_role<T: ProcessFile>(config_path: &Path) -> Result<bool> {
     let table = config::read_table(config_path)?;
     let file_role = match () {

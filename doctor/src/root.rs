@@ -14,7 +14,7 @@ impl HostRoot {
         Self(dir.into())
     }
 
-    /// Resolves a host path under this root.
+    /// Maps a path on the host, such as `/proc/meminfo`, to the same path under this root.
     pub fn path(&self, path: impl AsRef<Path>) -> PathBuf {
         let path = path.as_ref();
         self.0.join(path.strip_prefix("/").unwrap_or(path))

@@ -137,7 +137,8 @@ fn check_time_service(root: &HostRoot, processes: &[Process]) -> Finding {
             CLOCK_TOPIC,
             format!("{} is synchronising the clock", process.name),
         ),
-        // If kthreadd is not visible, this is a container, or other users' processes are hidden.
+        // Without kthreadd (PID 2) the process list is incomplete: this is a container, or other
+        // users' processes are hidden. A time daemon may be running unseen.
         None if root.read_text("proc/2/comm").as_deref() != Some("kthreadd") => Finding::unchecked(
             CLOCK_TOPIC,
             "cannot check whether the clock is synchronised: the host's processes are not visible \

@@ -5,16 +5,16 @@
 //! A manifest records an extent's length in plaintext bytes. The stored form is longer by
 //! [`TRAILER_BYTES`] per package: see [`stored_bytes`].
 //!
-//! A package decrypts only at the position where it was encrypted. Its key is derived from the
-//! object's data key, the stripe id and the extent's offset. The package number and a last-package
-//! flag are authenticated. Packages therefore cannot be moved, swapped, dropped, or replayed from
-//! another stripe.
+//! A package decrypts only at the position where it was encrypted. The extent's key is derived from
+//! the object's data key, the stripe id and the extent's offset in the stripe. The package number
+//! and a last-package flag are authenticated. Packages therefore cannot be moved, swapped, dropped,
+//! or replayed from another stripe.
 //!
 //! Invariant: no nonce is reused with the same key. Each derived key belongs to one offset of one
-//! stripe, and a stripe is written only once. A stripe id could still be issued twice after a
-//! rollback: when metadata replicas are restored from old copies of their data directories, or a
-//! machine snapshot is resumed twice. The nonces then still differ, because each encryption of an
-//! extent starts from a random nonce.
+//! stripe, and a stripe is written only once. A rollback can still cause a stripe id to be issued
+//! twice, and so repeat a derived key: metadata replicas may be restored from old copies of their
+//! data directories, or a machine snapshot may be resumed twice. Even then the nonces differ,
+//! because each encryption of an extent starts from a random nonce.
 
 use crate::{DataKey, DecryptError};
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
@@ -23,7 +23,7 @@ use std::ops::Range;
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{Extent, StripeId};
 
-/// Stored size of a package. The last package of an extent may be shorter.
+/// Stored size of a package, including its trailer. The last package of an extent may be shorter.
 pub const PACKAGE_BYTES: usize = 64 << 10;
 /// Size of a package's trailer: the authentication tag and the nonce.
 pub const TRAILER_BYTES: usize = TAG_BYTES + NONCE_LEN;
@@ -47,7 +47,7 @@ pub const fn plaintext_bytes(stored_len: usize) -> usize {
 /// The packages that cover a plaintext range of an extent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PackageRange {
-    /// Number of the first package.
+    /// Zero-based index of the first package within the extent.
     pub first_package: u32,
     /// Byte range of the packages, relative to the start of the stored extent.
     pub stored_range: Range<usize>,
@@ -103,7 +103,7 @@ impl Sealer {
     /// `plaintext`. `output` never holds plaintext, even temporarily.
     ///
     /// # Panics
-    /// If `output` has the wrong length, or the package exceeds 64 GiB.
+    /// If `output` has the wrong length, or `plaintext` exceeds AES-GCM's limit of 64 GiB.
     #[allow(clippy::expect_used)] // A package is at most 64 KiB.
     pub fn seal_into(&mut self, plaintext: &[u8], is_last: bool, output: &mut [u8]) {
         let mut nonce = self.base_nonce;
@@ -217,7 +217,8 @@ impl DataKey {
         Sealer::new(self, stripe, offset)
     }
 
-    /// Returns a decryptor for `extent`, whose length counts plaintext bytes.
+    /// Returns a decryptor for `extent`. `extent.bytes` must be the plaintext length, not the
+    /// stored length.
     pub fn extent_decryptor(&self, extent: &Extent) -> ExtentDecryptor {
         ExtentDecryptor::new(self, extent)
     }

@@ -1,10 +1,10 @@
-//! Key-encryption keys. These are the keys in the cluster's keyring, the master key that encrypts
-//! the keyring, and the key that an SSE-C client sends with each request.
+//! Key-encryption keys. There are three kinds: the keys in the cluster's keyring, the master key
+//! that encrypts the keyring, and the key that an SSE-C client sends with each request.
 //!
-//! Invariant: no AES-GCM key is used twice. Each wrap operation derives a fresh key from a random
-//! 192-bit salt, so one wrapping key can wrap any number of keys. If the wrapping key were used
-//! directly with random 96-bit nonces, it would be limited to 2³² wrap operations. A busy cluster
-//! reaches that number within days.
+//! Invariant: no AES-GCM key is used twice. Each wrap operation derives a fresh key from the
+//! wrapping key and a random 192-bit salt, so one wrapping key can wrap any number of keys. Used
+//! directly with random 96-bit nonces, a wrapping key would be limited to 2³² wrap operations,
+//! which a busy cluster reaches within days.
 
 use crate::data_key::KEY_BYTES;
 use crate::{DataKey, DecryptError};
@@ -90,7 +90,7 @@ impl fmt::Debug for WrappingKey {
     }
 }
 
-/// A fixed nonce is safe because each derived key is used only once.
+/// Returns the all-zero nonce. A fixed nonce is safe because each derived key encrypts only once.
 fn zero_nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; NONCE_LEN])
 }

@@ -45,8 +45,8 @@ const fn multiply_polynomials(a: u64, mut b: u64) -> u64 {
     product
 }
 
-/// Table of `x^(8 · digit · 16^place)`, indexed by a hexadecimal digit's place and value. With this
-/// table, `shift_factor` needs one multiplication per hexadecimal digit of the length.
+/// Entry `[place][digit]` is `x^(8 · digit · 16^place)`. With this table, `shift_factor` needs one
+/// multiplication per hexadecimal digit of the byte count.
 static SHIFT_FACTORS: [[u64; 16]; 16] = {
     let mut powers = [[1 << 63; 16]; 16];
     // `base` is `x^(8 · 16^place)`, which starts as x^8.
@@ -64,8 +64,8 @@ static SHIFT_FACTORS: [[u64; 16]; 16] = {
     powers
 };
 
-/// Returns `x^(8 · bytes)`. To combine two CRCs, the first is multiplied by this factor, where
-/// `bytes` is the length of the second byte string.
+/// Returns `x^(8 · bytes)`, the factor that shifts a CRC past `bytes` further bytes. To combine two
+/// CRCs, the first is multiplied by the factor for the length of the second byte string.
 const fn shift_factor(bytes: u64) -> u64 {
     let mut factor = SHIFT_FACTORS[0][(bytes & 15) as usize];
     let mut place = 1;
@@ -117,8 +117,8 @@ pub fn block_sums(bytes: &[u8]) -> BlockSums {
     sums
 }
 
-/// Verifies part of a payload against the payload's block checksums, `sums`. `bytes` starts at
-/// block `first_block`. `bytes` must consist of whole blocks
+/// Verifies `bytes`, the part of a payload that starts at block `first_block`, against `sums`, the
+/// block checksums of the whole payload. `bytes` must consist of whole blocks
 /// ([`geometry::whole_blocks`](crate::geometry::whole_blocks)), because a partial block fails the
 /// check. Only the payload's last block may be shorter.
 pub fn verify_blocks(bytes: &[u8], first_block: usize, sums: &[u64]) -> Result<(), BadBlock> {
@@ -150,8 +150,8 @@ pub fn crc64_of_blocks(sums: &[u64], payload_bytes: usize) -> Option<u64> {
     )
 }
 
-/// A block does not match its checksum. Rereading the same copy rarely helps; read another shard
-/// instead.
+/// A block does not match its checksum. Reading the same shard again rarely helps; reconstruct the
+/// data from other shards instead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("block {block} does not match its checksum")]
 pub struct BadBlock {
@@ -159,7 +159,7 @@ pub struct BadBlock {
     pub block: usize,
 }
 
-/// More checksums were given than a shard can have blocks.
+/// The number of checksums exceeds the maximum number of blocks in a shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("too many block checksums: {blocks}, but a shard has at most {CRC_BLOCKS_MAX}")]
 pub struct TooManyBlocks {

@@ -11,7 +11,8 @@ use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS};
 
 const POLYNOMIAL: u16 = 0x11d;
 
-/// The parity rows: parity shard `r` is the sum of `PARITY_MATRIX[r][c]` times data shard `c`.
+/// The coefficients of the parity shards: parity shard `r` is the sum over all `c` of
+/// `PARITY_MATRIX[r][c]` times data shard `c`.
 ///
 /// These are rows 10 to 13 of `V · inv(V[0..10])`, for the Vandermonde matrix `V[r][c] = r^c`.
 pub const PARITY_MATRIX: [[u8; DATA_SHARDS]; PARITY_SHARDS] = [
@@ -42,8 +43,8 @@ const fn multiply_naive(a: u8, b: u8) -> u8 {
 /// Exponential and logarithm tables for the generator 2.
 ///
 /// These tables occupy only a dozen cache lines. A full product table would save a step per
-/// multiplication. However, encoding a stripe would evict such a large table from the L1 cache.
-/// Planning a reconstruction takes hundreds of lookups, which would then miss the cache.
+/// multiplication, but encoding a stripe would evict such a large table from the L1 cache. The
+/// hundreds of lookups that it takes to plan a reconstruction would then miss the cache.
 static POWER_TABLES: PowerTables = build_power_tables();
 
 struct PowerTables {
@@ -94,7 +95,7 @@ pub(crate) fn invert(a: u8) -> u8 {
     }
 }
 
-/// [`bit_matrix`] of every constant.
+/// The [`bit_matrix`] of each field element, indexed by the element.
 #[cfg(any(target_arch = "x86_64", test))]
 pub(crate) static BIT_MATRICES: [u64; 256] = {
     let mut matrices = [0; 256];
@@ -106,7 +107,7 @@ pub(crate) static BIT_MATRICES: [u64; 256] = {
     matrices
 };
 
-/// [`nibble_tables`] of every constant.
+/// The [`nibble_tables`] of each field element, indexed by the element.
 pub(crate) static NIBBLE_TABLES: [[[u8; 16]; 2]; 256] = {
     let mut tables = [[[0; 16]; 2]; 256];
     let mut constant = 0;

@@ -2,9 +2,9 @@
 //! runs it on the inputs in `fuzz/corpus`.
 //!
 //! The input selects the lost and the requested shards, the shard length, and the buffers'
-//! misalignment. Every codec on this machine must either reconstruct the data or return the same
-//! error as the reference. After an error, the output buffers must be unchanged. No codec may write
-//! outside its buffers.
+//! misalignment. Every codec that this machine supports must return the same shards, or the same
+//! error, as the reference codec. After an error, the output buffers must be unchanged. No codec
+//! may write outside its buffers.
 
 use crate::{BlockSums, Codec, CodecError, all, block_sums, crc64, crc64_of_blocks, verify_blocks};
 
@@ -158,7 +158,8 @@ fn build_stripe(case: &Case, seed_bytes: &[u8]) -> [Vec<u8>; 14] {
     shards
 }
 
-/// Returns the parity of 10 data shards, and verifies the checksums computed with it.
+/// Computes the parity of 10 data shards, and verifies the block checksums that the codec produces
+/// while encoding.
 fn encode(codec: &dyn Codec, data: &[Vec<u8>]) -> Result<Vec<Vec<u8>>, CodecError> {
     let shard_bytes = data.first().map_or(0, Vec::len);
     let mut parity = vec![vec![CANARY; shard_bytes]; 4];

@@ -4,9 +4,9 @@
 //! contiguous bytes of the stripe, starting at offset `i * shard_bytes`. The end of the stripe is
 //! padded with zeros. A byte range therefore touches as few shards as possible.
 //!
-//! Interleaving the shards in 64 KiB units would improve the encoder's cache hit rate. However, it
-//! would spread a 1 MiB range over ten nodes. In measurements, reading such a range took 1.5 times
-//! the CPU time.
+//! The alternative, interleaving the data across the shards in 64 KiB units, would improve the
+//! encoder's cache hit rate. However, it would spread a 1 MiB range over ten nodes. In
+//! measurements, reading an interleaved range took 1.5 times the CPU time.
 //!
 //! Invariant: every returned range lies within its stripe or shard.
 
@@ -21,8 +21,8 @@ use tenfour_types::limits::CRC_BLOCK_BYTES;
 pub struct StripeGeometry {
     /// Object bytes in the stripe, 1 to `STRIPE_DATA_BYTES_MAX`.
     pub data_bytes: usize,
-    /// Payload size of each shard: an equal share of `data_bytes`, rounded up
-    /// ([`Shape::shard_bytes`]).
+    /// Payload size of each shard: `data_bytes` divided by the number of data shards, rounded up by
+    /// [`Shape::shard_bytes`].
     pub shard_bytes: usize,
     /// The number of data shards that the stripe stores.
     pub shape: Shape,
@@ -36,8 +36,8 @@ impl StripeGeometry {
         Self::with_shape(data_bytes, Shape::FULL)
     }
 
-    /// Like [`new`](Self::new), for a stripe of any shape. The shape determines the maximum of
-    /// `data_bytes`.
+    /// Like [`new`](Self::new), but for a stripe with any number of data shards. Returns `None` if
+    /// `data_bytes` is zero or exceeds what `shape` can hold.
     #[must_use]
     pub fn with_shape(data_bytes: usize, shape: Shape) -> Option<Self> {
         (1..=shape.data_bytes_max())
@@ -96,8 +96,8 @@ pub struct ShardRange {
     pub within: Range<usize>,
 }
 
-/// Expands `range` to CRC block boundaries. The payload's last block may be shorter than the
-/// others.
+/// Expands `range`, a byte range within a shard's payload, to CRC block boundaries. The result ends
+/// at `shard_bytes` at most, because the payload's last block may be partial.
 #[must_use]
 pub fn whole_blocks(range: Range<usize>, shard_bytes: usize) -> Range<usize> {
     let end = range.end.min(shard_bytes);

@@ -14,9 +14,9 @@
 //! The crate deliberately has no I/O, GPU code, knowledge of nodes, buffer management or threads:
 //! callers supply the memory, and each call runs on one core.
 //!
-//! Invariant: no length, alignment or set of lost shards causes a panic. Invalid calls return a
-//! [`CodecError`] without writing any output. Only corrupt input ([`CodecError::BadShard`]) can
-//! leave partial output.
+//! Invariant: no length, alignment or set of lost shards causes a panic. Invalid arguments return a
+//! [`CodecError`] before any output is written. The only error that can leave partial output is
+//! [`CodecError::BadShard`], which reports corrupt shard contents.
 //!
 //! # Example
 //!

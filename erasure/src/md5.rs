@@ -5,8 +5,9 @@
 //! streams should therefore update them together ([`Md5Lanes::update`]). MD5 provides no security
 //! here; BLAKE3 protects against tampering.
 //!
-//! Threads and queues are left to the caller. Invariant: the digest follows RFC 1321, no matter how
-//! the input is split or interleaved with other streams.
+//! This module starts no threads and queues no input; the caller collects the streams to update
+//! together. Invariant: the digest follows RFC 1321, no matter how the input is split or
+//! interleaved with other streams.
 
 use std::fmt;
 
@@ -141,7 +142,7 @@ pub struct Md5Lanes {
 }
 
 impl Md5Lanes {
-    /// Returns the fastest kernel on this machine that passes the self-test.
+    /// Returns a hasher with the fastest kernel that runs on this machine and passes the self-test.
     #[must_use]
     pub fn best() -> Self {
         let verified_kernel = Self::all().into_iter().find(Self::passes_self_test);
@@ -179,7 +180,7 @@ impl Md5Lanes {
             })
     }
 
-    /// Returns all kernels that this machine can run, fastest first.
+    /// Returns one hasher for each kernel that this machine can run, fastest first.
     #[must_use]
     pub fn all() -> Vec<Self> {
         let mut kernels: Vec<Box<dyn Kernel>> = vec![Box::new(kernel::Portable4)];

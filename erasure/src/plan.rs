@@ -1,7 +1,7 @@
 //! Computes the coefficients with which lost shards are reconstructed.
 //!
-//! Only lost *data* shards need a matrix inversion, and that matrix is at most 4×4. Plans are not
-//! cached, because the inversion takes well under a microsecond. Taking the lock of a cache for the
+//! Only lost *data* shards need a matrix inversion, and that matrix is at most 4×4. The inversion
+//! takes well under a microsecond. Plans are therefore not cached: locking a shared cache of the
 //! 1,471 loss patterns would take longer.
 //!
 //! Invariant: a plan exists whenever at least 10 shards are present (the code is MDS). All loss
@@ -86,8 +86,9 @@ impl Plan {
         let filler = present_shards[self.sources[0]].unwrap_or_default();
         let mut stored_parity: [&[u8]; PARITY_SHARDS] =
             std::array::from_fn(|row| present_shards[DATA_SHARDS + row].unwrap_or(filler));
-        // `stored_parity[row]` is copied from `stored_parity[position]`, which a later iteration
-        // may replace. Repeat the pass until all such chains are resolved.
+        // A requested parity shard must use the filler of its output, `stored_parity[position]`.
+        // That entry may itself be replaced later in the same pass, so repeat the pass until no
+        // entry can change.
         for _ in 0..PARITY_SHARDS {
             for (position, shard_index) in requested_indices.iter().enumerate() {
                 if let Some(row) = shard_index.checked_sub(DATA_SHARDS) {
@@ -125,10 +126,10 @@ pub(crate) const CORRECTION_TERM_COUNT: usize = 5;
 /// other two are the sums of `weight · m` over all seven pairs, one sum per weight.
 ///
 /// Those two sums can be computed without a table of weights. Choose three pair numbers as a basis,
-/// so that every pair number is an XOR of basis numbers. Keep one partial sum per basis number.
-/// Write each pair number as such an XOR, and add the pair's `m` to the partial sum of each term.
-/// Finally, the third partial sum is multiplied by two constants, and the products are added to the
-/// first and the second partial sum.
+/// so that every pair number is an XOR of basis numbers. Keep one partial sum per basis number. Add
+/// each pair's `m` to the partial sum of every basis number that occurs in the pair's XOR. Finally,
+/// multiply the third partial sum by each of `third_basis_coefficients`, and add the two products
+/// to the first and the second partial sum, respectively.
 #[derive(Debug)]
 pub(crate) struct PartnerPlan {
     /// Indices of the source shards: the second shard of each intact pair, then the first shard of
@@ -221,7 +222,8 @@ impl Plan {
 
 const PAIR_COUNT: usize = TOTAL_SHARDS / 2;
 
-/// Returns the two weights of the pair with this number.
+/// Returns the two GF(256) weights of a shard pair. [`PartnerPlan`] defines the weights and the
+/// pair numbering.
 fn weights(pair_number: usize) -> [u8; 2] {
     const BIT_WEIGHTS: [[u8; 2]; 3] = [[0, 1], [1, 0], [22, 104]];
     let set_bits = BIT_WEIGHTS
@@ -233,8 +235,9 @@ fn weights(pair_number: usize) -> [u8; 2] {
     })
 }
 
-/// Returns the coefficients that express `c` as a linear combination of `a` and `b`. A solution
-/// always exists, because the weights of different pairs are linearly independent.
+/// Returns the coefficients that express `c` as a linear combination of `a` and `b`. `a` and `b`
+/// are the weights of two different pairs, which are linearly independent, so a solution always
+/// exists.
 fn solve_linear_combination(a: [u8; 2], b: [u8; 2], c: [u8; 2]) -> [u8; 2] {
     let determinant = |x: [u8; 2], y: [u8; 2]| multiply(x[0], y[1]) ^ multiply(x[1], y[0]);
     let inverse_scale = invert(determinant(a, b));
@@ -256,8 +259,8 @@ fn collect_indexes(indexes: impl Iterator<Item = usize>) -> ([usize; PARITY_SHAR
 }
 
 /// Returns the syndrome coefficients that reconstruct shard `shard_index`. A lost data shard equals
-/// its row of `inverse` times the syndromes. A lost parity shard equals the parity of the surviving
-/// data plus the parity of the lost data.
+/// its row of `inverse` times the syndromes. A lost parity shard is the sum of two contributions:
+/// that of the surviving data, which is its own syndrome, and that of the reconstructed data.
 fn syndrome_coefficients(
     shard_index: usize,
     lost_data: &[usize],

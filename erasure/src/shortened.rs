@@ -1,7 +1,7 @@
 //! Shortened stripes, which have fewer than ten data shards.
 //!
-//! The omitted data shards count as zeros. These functions supply the zeros and call an ordinary
-//! [`Codec`], so all CPU kernels and the GPU support every [`Shape`].
+//! The omitted data shards are treated as all zeros. The functions here supply those zeros and call
+//! an ordinary [`Codec`], so all CPU kernels and the GPU support every [`Shape`].
 
 use std::sync::LazyLock;
 
@@ -33,9 +33,10 @@ pub fn encode_shortened(
     codec.encode(&data, parity, sums)
 }
 
-/// Like [`Codec::reconstruct`], for a stripe of any shape. A stripe with k data shards needs any k
-/// shards. The parity shards keep the indexes 10 to 13, and the entries of `present` for omitted
-/// shards are ignored. The shard count in [`CodecError::TooFewShards`] includes the omitted shards.
+/// Like [`Codec::reconstruct`], for a stripe of any shape. A stripe with k data shards can be
+/// reconstructed from any k of its stored shards. The parity shards keep the indexes 10 to 13, and
+/// the entries of `present` for omitted shards are ignored. [`CodecError::TooFewShards`] counts the
+/// omitted shards as present.
 pub fn reconstruct_shortened(
     codec: &dyn Codec,
     shape: Shape,

@@ -1,6 +1,6 @@
 //! Tests every codec on this machine against `reed-solomon-erasure`: all loss patterns, and unusual
 //! lengths and alignments.
-#![allow(clippy::unwrap_used)] // Also covers helpers, which clippy does not treat as tests.
+#![allow(clippy::unwrap_used)] // The tests' helper functions also unwrap, and clippy does not treat them as test code.
 
 use proptest::prelude::*;
 use rand::rngs::StdRng;
@@ -263,7 +263,8 @@ fn verified_reconstruction_handles_all_loss_patterns() {
     }
 }
 
-/// Corruption anywhere in any shard is reported, and reconstruction without that shard succeeds.
+/// A corrupt shard that the codec reads is reported with the corrupt block, and a retry without
+/// that shard succeeds.
 #[test]
 fn verified_reconstruction_reports_the_bad_shard() {
     let shard_bytes = 2 * 16384 + 64 * 7;
@@ -413,7 +414,8 @@ fn update_adjusts_parity_for_changed_shard() {
     }
 }
 
-/// Encoding is linear, so its results for the 80 single-bit inputs determine all other results.
+/// Encoding is linear, so its results for the 80 single-bit inputs (8 bits in each of 10 data
+/// shards) determine all other results.
 #[test]
 fn encodes_all_80_basis_vectors() {
     for codec in all() {

@@ -1,17 +1,23 @@
 //! An in-memory cache of recently and repeatedly read data, so that hot objects cause no load on
-//! the nodes.
+//! the storage nodes.
 //!
-//! The cache key is a byte range of a stripe, plus the stripe's id and a digest of its immutable
-//! content. Every GET first finds the object's current stripes by a linearizable read of the
-//! object's manifest. Entries are therefore never stale and need no invalidation.
+//! The cache key is a stripe's id, a digest of its immutable content, and a byte range within it.
+//! Every GET first finds the object's current stripes by a linearizable read of the object's
+//! manifest. Entries are therefore never stale and need no invalidation.
 //!
-//! Large extents are cached in [`Pages`]. A page is verified just before it is sent, so the data is
-//! fetched from main memory once for both passes.
+//! Large extents are cached in [`Pages`]. A page's checksums are verified just before it is sent,
+//! so that the page is still in the CPU cache when it is copied.
 //!
 //! Two mechanisms make the cache scan-resistant: a range is admitted only on its second read
 //! ([`Doorkeeper`]), and entries with hits are evicted last (`quick_cache`). The cache uses
 //! ordinary rather than RDMA-registered memory, so that it never competes with requests for
 //! buffers. Cached data is copied once on its way to the client, as in any other read.
+//!
+//! Invariants:
+//!
+//! - The total size of all entries, including evicted entries that are still being sent, exceeds
+//!   the capacity by at most one entry per thread.
+//! - Data is served only if it matches the checksum computed on admission.
 //!
 //! Invariants:
 //!
@@ -31,7 +37,7 @@ use tenfour_ops::counters::{Counters, increment};
 use tenfour_types::limits::CRC_BLOCK_BYTES;
 use tenfour_types::{Digest, StripeId};
 
-/// Stored bytes per page, which is the maximum size of a cached range.
+/// Size of a page, which is the maximum size of a cached range.
 pub(crate) const PAGE_BYTES: usize = 1 << 20;
 /// Approximate memory overhead of an entry, in bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 256;
@@ -41,8 +47,8 @@ const BYTES_PER_SHARD: usize = 64 * PAGE_BYTES;
 const TABLE_PARTITIONS_MAX: usize = 64;
 /// One sixteenth of the capacity is reserved for evicted entries that are still being sent.
 const IN_FLIGHT_RESERVE_DIVISOR: usize = 16;
-/// The doorkeeper remembers one recently read range per this much capacity, and at least
-/// [`DOORKEEPER_ENTRIES_MIN`].
+/// The [`Doorkeeper`] remembers one recently read range for every this many bytes of cache
+/// capacity, but at least [`DOORKEEPER_ENTRIES_MIN`] ranges.
 const BYTES_PER_DOORKEEPER_ENTRY: usize = 64 << 10;
 const DOORKEEPER_ENTRIES_MIN: usize = 1 << 16;
 
@@ -61,15 +67,16 @@ pub(crate) struct StripeRange {
     pub(crate) end: u32,
 }
 
-/// The division of an extent into the units in which it is cached.
+/// An extent, divided into pages of [`PAGE_BYTES`] counted from its start. Each page is cached
+/// separately.
 #[derive(Clone, Copy)]
 pub(crate) struct Pages {
     pub(crate) extent: StripeRange,
 }
 
 impl Pages {
-    /// Splits a range of the stripe at the page boundaries. Yields each page, and the part of the
-    /// range within it.
+    /// Splits `range`, given as offsets in the stripe, at the page boundaries. For each page that
+    /// it overlaps, yields the whole page and the overlap.
     fn split(self, range: Range<usize>) -> impl Iterator<Item = (StripeRange, StripeRange)> {
         let to_key = move |start: usize, end: usize| StripeRange {
             start: start as u32,
@@ -91,8 +98,8 @@ pub(crate) struct Cache {
     table: Option<Table<StripeRange, Entry, ByteWeighter, RangeHasher>>,
     doorkeeper: Doorkeeper,
     counters: Arc<Counters>,
-    /// Size of all live entries, including evicted ones that are still being sent. At most
-    /// `capacity_bytes`.
+    /// Size of all live entries, including evicted ones that are still being sent. Exceeds
+    /// `capacity_bytes` only briefly, while an admission is being rejected.
     used_bytes: Arc<AtomicU64>,
     capacity_bytes: u64,
 }
@@ -151,8 +158,8 @@ impl Cache {
         (part.end as usize == end).then(|| self.get(page, part))?
     }
 
-    /// Returns the number of pages at the start of `range` that are not cached, or `None` if no page
-    /// of it is cached.
+    /// Returns the index of the first cached page among those that `range` overlaps, or `None` if
+    /// none is cached.
     pub(crate) fn first_cached_page(&self, pages: Pages, range: Range<usize>) -> Option<usize> {
         let table = self.table.as_ref()?;
         pages
@@ -160,7 +167,8 @@ impl Cache {
             .position(|(page, part)| table.contains_key(&page) || table.contains_key(&part))
     }
 
-    /// Offers each page of `range`, whose data is the concatenation of `chunks`.
+    /// Calls `offer` for the part of `range` in each page. The data of `range` is the concatenation
+    /// of `chunks`.
     pub(crate) fn offer_pages(&self, pages: Pages, range: Range<usize>, chunks: &[Bytes]) {
         if self.table.is_none() {
             return;
@@ -214,7 +222,8 @@ impl Cache {
         None
     }
 
-    /// Caches data that has just been read and verified, but only if the same range was also read
+    /// Counts a cache miss, and caches the data of `range` (the concatenation of `parts`), which
+    /// has just been read and verified. The data is admitted only if the same range was also read
     /// recently.
     fn offer(&self, range: StripeRange, parts: &[impl AsRef<[u8]>]) {
         let Some(table) = &self.table else { return };
@@ -237,8 +246,8 @@ impl Cache {
             .store(table.weight(), Ordering::Relaxed);
     }
 
-    /// Copies `chunks` into a new entry, and verifies the copy. Returns `None` if the cache is full
-    /// or the copy's checksum does not match.
+    /// Copies the concatenation of `parts` into a new entry, and verifies the copy. Returns `None`
+    /// if the cache is full or the copy's checksum does not match.
     fn copy_to_entry(&self, len: usize, parts: &[impl AsRef<[u8]>]) -> Option<Entry> {
         let weight = (len + ENTRY_OVERHEAD_BYTES) as u64;
         let charge = MemoryCharge {
@@ -304,12 +313,13 @@ impl Drop for MemoryCharge {
     }
 }
 
-/// An admission filter: a table of recently read ranges. A range is remembered until two others have
-/// used its slot, which typically takes tens of thousands of reads. With one range per slot, two ranges
-/// that share a slot and are read in turns, as in every epoch of a data set, would never be admitted.
+/// An admission filter: a hash table of recently read ranges. Each slot remembers two ranges, so a
+/// range is forgotten once two others have hashed to its slot, which typically takes tens of
+/// thousands of reads. With only one range per slot, two colliding ranges that are read
+/// alternately, as in every training epoch over a data set, would never be admitted.
 struct Doorkeeper {
     hasher: RangeHasher,
-    /// Each holds the 32-bit tags of two ranges.
+    /// Each slot holds the 32-bit hash tags of two ranges.
     slots: Box<[AtomicU64]>,
 }
 

@@ -1,6 +1,6 @@
-//! Sends commands and queries to a metadata group. Each request is authorized against a version of
-//! the configuration (buckets and users) that is at least as new as the version the group had when
-//! it responded.
+//! Sends commands and queries to a metadata group. A request takes effect only if it was authorized
+//! against a configuration (buckets and users) at least as new as the group's; otherwise it is
+//! authorized again.
 //!
 //! Once sent, a command runs in its own task, so its outcome is processed even if the client
 //! disconnects. Each command and stripe that is in flight under the gateway's lease has a ticket, a
@@ -38,7 +38,7 @@ const ATTEMPTS_MAX: usize = 8;
 const COMMITTING_FAILPOINT_DELAY: Duration = Duration::from_millis(2);
 /// Interval between attempts to resolve a command's unknown outcome.
 const RESOLVE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Error of a commit. Nothing was changed, unless the outcome is unknown.
+/// Why a commit failed. Every variant except `OutcomeUnknown` means that nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum CommitError {
     #[error(transparent)]
@@ -121,8 +121,9 @@ impl Gateway {
         .map(|(_, output)| output)
     }
 
-    /// Like `commit`, for a command that references stripes which are already written. Fails if the
-    /// bucket's id is no longer `expected_bucket_id`, which means that the bucket was recreated.
+    /// Like `commit`, for a command that references stripes which are already written. Fails with
+    /// `NoSuchBucket` if the bucket's id is no longer `expected_bucket_id`, that is, if the bucket
+    /// was deleted and recreated.
     pub(crate) async fn commit_stripes<F>(
         &self,
         authorizer: &dyn Authorize,
@@ -135,7 +136,8 @@ impl Gateway {
     where
         F: Fn(&AuthorizedBucket, CommandId) -> IndexCommand + Send + Sync,
     {
-        // The configuration under which the command was prepared for the bucket's import.
+        // In a bucket that is being imported from another store, a command may first need its key
+        // imported or tombstoned. This is the configuration version under which that was last done.
         let mut prepared_config = None;
         for _ in 0..ATTEMPTS_MAX {
             if expected_bucket_id.is_some_and(|bucket_id| bucket_id != authorization.bucket.id) {
@@ -205,8 +207,8 @@ impl Gateway {
         ))
     }
 
-    /// Queries a metadata group. The request is authorized against a configuration version that is
-    /// at least as new as the version the group had when it responded.
+    /// Queries a metadata group. If the response shows that the group has a newer configuration,
+    /// authorizes the request again before returning.
     pub async fn index_query<F>(
         &self,
         authorizer: &dyn Authorize,
@@ -220,8 +222,8 @@ impl Gateway {
             .map(|(_, response, _)| response.response)
     }
 
-    /// Like `index_query`, but also returns a read ticket, which keeps the stripes named in the
-    /// response readable.
+    /// Like `index_query`, but also returns a read ticket. The stripes named in the response are
+    /// not freed while the ticket is held.
     pub(crate) async fn query_with_ticket<F>(
         &self,
         authorizer: &dyn Authorize,
@@ -242,7 +244,8 @@ impl Gateway {
             }
             let bucket_id = authorization.bucket.id;
             authorization = self.reauthorize(authorizer, response.config).await?;
-            // If the bucket was not recreated, the response is still valid.
+            // The query used the bucket id, so the response is still valid unless the bucket was
+            // recreated.
             if authorization.bucket.id == bucket_id
                 && response.config <= authorization.config_version
             {
@@ -267,7 +270,8 @@ impl Gateway {
         }
     }
 
-    /// Authorizes against a configuration of at least `min_version`. Version 0 forces a refresh.
+    /// Authorizes against a configuration of at least `min_version`, refreshing the cached one if
+    /// it is older. A `min_version` of 0 always refreshes it.
     async fn reauthorize(
         &self,
         authorizer: &dyn Authorize,
@@ -360,8 +364,8 @@ impl PendingCommand {
                 rejection @ (IndexRejection::StaleConfig { .. } | IndexRejection::QuotaExceeded(_)),
             )) => {
                 self.ticket.mark_decided();
-                // Mark the stripe tickets here, because the caller may have been cancelled.
-                // Dropping a ticket that is marked as rejected abandons its stripe.
+                // Mark the stripe tickets here, because the caller may have been cancelled. If it
+                // does not retry, dropping the marked tickets abandons their stripes.
                 self.stripes
                     .iter_mut()
                     .for_each(StripeTicket::mark_commit_rejected);
@@ -397,7 +401,7 @@ impl PendingCommand {
             key,
             upload: UploadId(command_id),
         };
-        // Use the maximum version, so that the no-op is never rejected for a stale configuration.
+        // Claim the highest configuration version, so that the no-op is never rejected as stale.
         let envelope = Envelope {
             id: command_id,
             config: ConfigVersion(u64::MAX),

@@ -7,13 +7,14 @@
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A stripe has its id, but none of the body has been received.
+/// A stripe id has been allocated from the lease, but none of the body has been received.
 pub const LEASED: &str = "put.leased";
 /// A stripe's bytes are in memory.
 pub const RECEIVED: &str = "put.received";
 /// A stripe is encoded.
 pub const ENCODED: &str = "put.encoded";
-/// A stripe has its placement and its staging slots on the nodes.
+/// A stripe's disks are chosen, and it holds credits for receive buffers (staging slots) on their
+/// nodes.
 pub const CREDITED: &str = "put.credited";
 /// Reached before each of the 14 shards is sent. `put.sending:N` thus aborts after N - 1 shards
 /// were sent.
@@ -59,7 +60,7 @@ fn parse(text: &str) -> Failpoint {
     }
 }
 
-/// Returns whether this failpoint is configured.
+/// Returns whether `TENFOUR_STOP_AT` names this failpoint.
 pub fn is_armed(name: &str) -> bool {
     configured_failpoint().is_some_and(|failpoint| failpoint.name == name)
 }

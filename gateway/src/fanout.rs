@@ -1,12 +1,15 @@
-//! The write fan-out: makes all shards of an encoded stripe durable (14 unless the stripe is
-//! shortened), or fails. It never succeeds with fewer shards.
+//! The write fan-out: makes all shards of an encoded stripe durable (14, or fewer for a shortened
+//! stripe), or fails. It never succeeds with a shard missing.
 //!
-//! All shard records are sent together, once each destination node has a free staging slot (a
-//! receive buffer). If a shard is rejected, its node is lost, or its response is overdue, the shard
-//! is also written to a substitute disk. The first durable copy is recorded, and the other becomes
-//! garbage. A node with a newer cluster map rejects a shard whose placement group slot has moved;
-//! the fan-out then continues with that map. A [`DurableStripe`] can only be built from an
-//! acknowledgement of every shard.
+//! A shard's home disk is the one that the cluster map assigns to it; any other disk is a
+//! substitute. Its initial disk is the one that it is first sent to.
+//!
+//! All shards are sent together, once each destination node has a free staging slot (a receive
+//! buffer). If a shard is rejected, its node is lost, or its response is overdue, the shard is also
+//! written to a substitute disk. The first durable copy is recorded, and the other becomes garbage.
+//! A node with a newer cluster map rejects a shard whose home disk has changed; the fan-out then
+//! continues with that map. A [`DurableStripe`] can only be built from an acknowledgement of every
+//! shard.
 
 mod availability;
 mod placement;
@@ -35,8 +38,8 @@ use tenfour_types::shard_service::ShardError;
 use tenfour_types::{DiskId, Epoch, NodeId, Override, ShardIndex, StripeRow};
 use tokio::time::{Instant, sleep_until, timeout};
 
-/// How long to wait for the disk that a shard was first sent to. Applies if a copy on a substitute
-/// disk is already durable, but using that copy would leave the stripe on fewer nodes.
+/// How long to keep waiting for a shard's initial disk, counted from the send, if the only durable
+/// copy is on a substitute that would leave the stripe on fewer nodes.
 const INITIAL_DISK_GRACE_PERIOD: Duration = Duration::from_millis(500);
 /// Maximum number of disks tried for one shard before the write fails.
 const ATTEMPTS_MAX: usize = 8;
@@ -65,7 +68,7 @@ pub(crate) struct DurableStripe {
 }
 
 impl DurableStripe {
-    /// Returns `None` unless every stored shard was acknowledged.
+    /// Returns `None` unless every shard of the stripe's shape was acknowledged.
     fn new(
         stripe: &AddressedStripe,
         epoch: Epoch,
@@ -185,8 +188,8 @@ struct Attempt<'a> {
     started_at: Instant,
     /// Set once a response has arrived, or if posting failed.
     is_finished: bool,
-    /// If the shard was copied for this attempt, the buffer of the copy. Held until the attempt
-    /// finishes.
+    /// A retry or hedge sends a copy of the shard, with its own header. This keeps the copy's
+    /// buffer until the attempt finishes.
     copy_buffer: Option<RecordBufferGuard<'a>>,
 }
 
@@ -195,8 +198,8 @@ struct Fanout<'a> {
     /// The cluster map that `placement` is based on. The stripe is committed with this map's epoch.
     map: Arc<ClusterMap>,
     placement: Placement,
-    /// The failure tolerance that was required when the placement was chosen. Later checks of this
-    /// write never require a higher tolerance.
+    /// The minimum failure tolerance at the time the placement was chosen. It caps the tolerance
+    /// that later checks of this write require.
     min_tolerance: Tolerance,
     stripe: &'a AddressedStripe,
     inbox: Arc<Inbox<StoreResponse>>,
@@ -205,7 +208,7 @@ struct Fanout<'a> {
     /// Durable copies on a node that already holds another shard of this stripe. Such a copy is
     /// used only if the shard's initial disk fails or does not respond in time.
     standby_copies: [Option<(DiskId, StoreAck)>; TOTAL_SHARDS],
-    /// Shards that need another disk.
+    /// Shards that are waiting for a disk to be chosen for their next attempt.
     shards_needing_disk: VecDeque<ShardIndex>,
     /// Disks that failed to store a shard of this stripe.
     failed_disks: Vec<DiskId>,
@@ -218,17 +221,17 @@ struct Fanout<'a> {
     transports: Transports,
 }
 
-/// A shard, the disk chosen for it, and a staging slot with a buffer for the shard's copy. The last
-/// element is `None` if the slot or buffer could not be acquired in time.
+/// A shard, the disk chosen for it, and the staging slot and copy buffer needed to send it. The
+/// last element is `None` if either could not be acquired in time.
 type AcquireResult<'a> = (ShardIndex, DiskId, Option<(Credit, RecordBuffer<'a>)>);
 type AcquireFuture<'a> = Pin<Box<dyn Future<Output = AcquireResult<'a>> + Send + 'a>>;
 /// Resolves to a newer map, if there is one.
 type MapRefresh<'a> = Pin<Box<dyn Future<Output = Option<Arc<ClusterMap>>> + Send + 'a>>;
 
 impl<'a> Fanout<'a> {
-    /// Posts the shards that have a staging slot (a [`Credit`]). A shard lacks a slot if its node
-    /// has fewer slots than shards to store. Such a shard first waits for a slot on that node,
-    /// because using a substitute could put two shards on one disk and lower the stripe's failure
+    /// Sends the shards that have a staging slot (a [`Credit`]). A shard has none if its node has
+    /// fewer staging slots than shards to store. Such a shard is queued for its home disk, because
+    /// using a substitute could put two shards on one disk and lower the stripe's failure
     /// tolerance.
     fn post_initial(&mut self, credits: Vec<Option<Credit>>) {
         for (index, credit) in self.stripe.shape().shards().zip(credits) {
@@ -293,8 +296,8 @@ impl<'a> Fanout<'a> {
             if map_refresh.is_none() && !self.shards_awaiting_new_map.is_empty() {
                 map_refresh = Some(Box::pin(self.shared.newer_map(self.map.epoch)));
             }
-            // Wake only once for all 14 initial responses. After a hedge or retry, wake for each
-            // response.
+            // Wait for all initial responses together, to save wake-ups. After a hedge or retry,
+            // wake for each response.
             let outstanding_count = self
                 .attempts
                 .iter()
@@ -379,8 +382,8 @@ impl<'a> Fanout<'a> {
         }
     }
 
-    /// Traces the attempts that are still outstanding, which are the likeliest cause of a slow
-    /// write.
+    /// Records a trace span for each attempt that has no response yet. These are the likeliest
+    /// cause of a slow write.
     fn trace_outstanding_attempts(&self) {
         for Attempt {
             index,
@@ -552,7 +555,7 @@ impl<'a> Fanout<'a> {
         }
     }
 
-    /// Handles a node's report that the shard's home disk has changed since `epoch`.
+    /// Handles a `StaleEpoch` rejection: the shard's home disk has changed since map `epoch`.
     fn handle_stale_map(&mut self, index: ShardIndex, epoch: Epoch) {
         increment(&self.shared.counters.stale_map_rejections);
         if self.map.epoch == epoch {

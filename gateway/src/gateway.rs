@@ -38,7 +38,7 @@ use tenfour_types::limits::NODE_DOWN_AFTER_MS;
 use tenfour_types::{ClusterId, HostPort, Scaled};
 use thiserror::Error;
 
-/// Default size of the registered memory pool.
+/// Default size of the pool of RDMA-registered memory that holds stripe buffers.
 pub const POOL_BYTES_DEFAULT: usize = 256 << 20;
 /// Minimum size of the registered memory pool: one full stripe plus the spare buffers.
 pub const POOL_BYTES_MIN: usize = 32 << 20;
@@ -62,8 +62,8 @@ pub struct GatewayConfig {
     pub metadata_peers: Vec<HostPort>,
     /// Timeout of a metadata request. Default 10 s.
     pub metadata_timeout: Duration,
-    /// Transport for shard traffic. The default, `auto`, uses the first of a node's registered
-    /// endpoints that accepts a connection.
+    /// Transport for shard traffic. The default, `auto`, tries the endpoints that a node advertises
+    /// in order, and uses the first that accepts a connection.
     pub fabric: Fabric,
     /// Interval between attempts to move a node's connection to a faster transport. Default 15 s.
     pub fabric_upgrade_interval: Duration,
@@ -86,9 +86,10 @@ pub struct GatewayConfig {
     pub write_timeout: Duration,
     /// Timeout for reading a stripe. Default 20 s.
     pub read_timeout: Duration,
-    /// Interval at which a long read renews its read ticket, which protects the data from garbage
-    /// collection. Renewal continues while the object version is current. An old ticket that was
-    /// never renewed would also delay the collection of unrelated deleted data. Default 1 min.
+    /// Interval at which a long read replaces its read ticket, which protects the data from garbage
+    /// collection, with a new one. An old ticket would also delay the collection of unrelated data
+    /// deleted since it was taken. Renewal continues while the object version is current. Default 1
+    /// min.
     pub read_renewal_interval: Duration,
     /// How long a read may continue after its object was replaced or deleted. Default 6 h.
     pub replaced_read_timeout: Duration,
@@ -98,11 +99,11 @@ pub struct GatewayConfig {
     /// Default encryption (off by default), and whether SSE-C keys are accepted without TLS. Must
     /// be the same on all gateways.
     pub encryption: EncryptionSettings,
-    /// Limits for direct reads, in which nodes write straight to clients. The nodes must have
-    /// client listeners.
+    /// Limits for direct reads, in which nodes write the data straight into a client's memory.
+    /// Direct reads work only if the nodes listen for client connections.
     pub direct_reads: DirectReadSettings,
-    /// How long a request waits for memory before it is rejected. Default 15 s, which exceeds the
-    /// time for which an unresponsive fabric peer can hold a buffer.
+    /// How long a request waits for memory before it is rejected. Default 15 s, so that a request
+    /// outlasts an unresponsive fabric peer that holds a buffer.
     pub memory_timeout: Duration,
     /// Event notification targets. None by default.
     pub events: EventsConfig,
@@ -166,7 +167,7 @@ pub enum StartError {
     )]
     NotOffered {
         requested: Provider,
-        /// The transports that the nodes have registered.
+        /// The transports that the nodes offer, separated by commas.
         registered: String,
     },
     #[error("failed to register memory for the fabric: {0}")]
@@ -231,7 +232,7 @@ impl Gateway {
         let counters = Arc::<Counters>::default();
         let etag_factory =
             EtagFactory::start(config.etag, counters.clone()).map_err(StartError::Threads)?;
-        // Acquire the lease after all other fallible steps, since an early return would leak it.
+        // Acquire the lease last of all fallible steps, since an error return would leave it open.
         let lease = metadata.acquire_lease(&config.name).await?;
         let memory = Memory::new(domain.pool().clone(), config.memory_timeout.scaled());
         let nodes = Nodes::start(
@@ -244,7 +245,8 @@ impl Gateway {
                     config.max_hedge_delay.scaled(),
                 ),
                 // Wait longer for a delivery (a node's direct write to a client) than for other
-                // requests, because abandoning one closes the client's connection to that node.
+                // requests, because giving up on a delivery closes the client's connection to that
+                // node.
                 delivery_latency: LatencyTracker::new(
                     4 * config.min_hedge_delay.scaled(),
                     2 * config.max_hedge_delay.scaled(),
@@ -303,9 +305,9 @@ impl Gateway {
         &self.shared.metadata
     }
 
-    /// Returns the lease under which commands and stripes are numbered. If the cluster has revoked
-    /// the lease, a new one is acquired in the background. Reads that started under the old lease
-    /// then no longer protect their data from garbage collection.
+    /// Returns the gateway's lease, from which command and stripe ids are allocated. If the cluster
+    /// has revoked the lease, a new one is acquired in the background; reads that started under the
+    /// old lease then no longer protect their data from garbage collection.
     pub fn lease(&self) -> Arc<Lease> {
         self.shared.lease()
     }
@@ -347,7 +349,7 @@ impl Gateway {
         self.shared.memory.pool()
     }
 
-    /// Returns the amount of unused registered memory.
+    /// Returns the unused bytes of the registered memory pool.
     pub fn free_bytes(&self) -> usize {
         self.shared.memory.free_bytes()
     }
@@ -363,9 +365,8 @@ impl Gateway {
 
     async fn shutdown_inner(self) {
         let lease = Lease::clone(&self.lease());
-        // First publish the lease's watermark, the point up to which all of its operations are
-        // decided. The metadata service then does not have to look those operations up when it
-        // fences the lease.
+        // First publish the lease's watermark, the id below which all its operations are decided.
+        // That saves the metadata service from looking up those operations when it ends the lease.
         if let Err(error) = lease.publish().await {
             tracing::debug!(%error, "failed to publish the lease's final watermark during shutdown");
         }
@@ -379,8 +380,8 @@ impl Gateway {
     }
 }
 
-/// Opens the gateway's fabric domain. With `auto`, falls back to other transports if a verbs device
-/// is present but unusable.
+/// Opens the gateway's fabric domain (its transports and registered memory). With `auto`, falls
+/// back to other transports if a verbs device is present but unusable.
 fn open_domain(config: &GatewayConfig) -> Result<Domain, StartError> {
     let providers = config.fabric.providers()?;
     let mut domain_config = DomainConfig::with_providers(

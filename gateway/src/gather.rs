@@ -1,12 +1,12 @@
-//! Gathers a range of one stripe for a read: fetches and verifies its bytes from as few nodes as
-//! possible.
+//! Reads a byte range of one stripe, fetching from as few nodes as possible. One such read is
+//! called a gather.
 //!
 //! Nodes write whole CRC blocks into a grant, which is a gateway buffer that they may write to
 //! remotely. The data is not inspected until the grant is sealed (revoked). It is returned only if
-//! the blocks match the shard's checksum table, and that table matches the digest in the stripe
-//! row. A missing, damaged or overdue shard is reconstructed from ten others, of which only the
-//! required blocks are fetched. The shards that a shortened stripe omits are known to be zeros, and
-//! count toward the ten.
+//! the blocks match the shard's checksum table, and that table matches the digest in the stripe's
+//! metadata row. A missing, damaged or overdue shard is reconstructed from ten others, of which
+//! only the required blocks are fetched. The shards that a shortened stripe omits are known to be
+//! zeros, and count toward the ten.
 
 mod holders;
 mod many;
@@ -63,16 +63,16 @@ pub(crate) struct Gather {
     row: Arc<StripeRow>,
     shards: [ShardState; TOTAL_SHARDS],
     failed_holders: Vec<FailedHolder>,
-    /// Parity shards excluded from reconstruction, because one of them may have been corrupt when
-    /// it was stored.
+    /// Parity shards that are not used for reconstruction, because data rebuilt with them failed
+    /// verification. One of them may have been corrupt when it was stored.
     excluded_parity_shards: Vec<ShardIndex>,
     needed_ranges: Vec<ShardRange>,
     fetched_blocks: Vec<FetchedBlocks>,
     fetches: Vec<Fetch>,
     inbox: Arc<Inbox<FetchResponse>>,
     retry: RetryState,
-    /// Set when the reader first waits for the result. A gather that was started for read-ahead may
-    /// be idle for arbitrarily long before that.
+    /// The read timeout starts when the caller first waits for the result, since a gather that was
+    /// started for read-ahead may be idle for arbitrarily long before that. `None` until then.
     deadline: Option<Instant>,
 }
 
@@ -113,9 +113,9 @@ impl Fetch {
 }
 
 impl Gather {
-    /// Starts fetching a range of a stripe's data. Starting needs pool memory and enough available
-    /// shards. If `may_wait_for_resources` is true, waits for both, and the caller must hold no
-    /// pool memory. If it is false, returns `None` when either is lacking.
+    /// Starts fetching a range of a stripe's data, which needs pool memory and enough available
+    /// shards. If `may_wait_for_resources` is true, waits for both; the caller must then hold no
+    /// pool memory, or it could deadlock. Otherwise, returns `None` when either is lacking.
     pub(crate) async fn start(
         gateway_state: &Arc<Shared>,
         flow: Flow,
@@ -159,7 +159,7 @@ impl Gather {
         Ok(has_memory.then_some(gather))
     }
 
-    /// Returns the transports of the shards that would be fetched first for a range of a stripe.
+    /// Returns the transports that a read of this range would use if no fetch failed.
     pub(crate) fn expected_transports(
         gateway_state: &Shared,
         row: &StripeRow,
@@ -514,8 +514,8 @@ impl Gather {
     }
 }
 
-/// Whether the blocks at `offset` of a shard match the checksum table, and the table matches the
-/// stripe's row.
+/// Whether `blocks`, which start at byte `offset` of the shard, match the checksum table, and the
+/// table matches the digest in the stripe's row.
 fn are_blocks_intact(
     row: &StripeRow,
     index: ShardIndex,

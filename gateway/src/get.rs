@@ -46,12 +46,12 @@ use tenfour_types::{Body, Extent, ObjectKey, VersionRef};
 use tokio::time::Instant;
 use version::ObjectVersion;
 
-/// Size of each chunk that is copied for a client, instead of being lent to it from the memory
-/// pool. Data is copied if too much of the pool is already lent, or if no more than this many bytes
-/// of the read remain.
+/// Size of the chunks in which data is copied for a client. Normally the client is lent the pool's
+/// own buffers, without a copy. Data is copied if too much of the pool is already lent, or if no
+/// more than this many bytes of the read remain.
 ///
-/// This is also the number of bytes that a reader gathers in its first step after its buffered data
-/// was evicted. The step size then doubles with each step.
+/// This is also the size of a reader's first step (one read from the nodes) after its buffered data
+/// was evicted. Each further step doubles in size.
 const COPY_CHUNK_BYTES: usize = 64 << 10;
 /// Maximum number of stripes that are read ahead of the one being sent.
 const PREFETCHES_MAX: usize = 3;
@@ -174,8 +174,8 @@ impl Gateway {
             segments,
             attributes,
         } = view;
-        // Keep the manifest's body only for a read of one part, which needs it to find the part's
-        // checksum.
+        // Drop the manifest's body, unless this is a read of one part: the part's checksum is
+        // stored there.
         if !matches!(
             (requested_range, &manifest.body),
             (ReadRange::Part(_), Body::Parts { .. })
@@ -210,8 +210,8 @@ impl Gateway {
             direct_read: None,
         };
         increment(&self.counters().gets);
-        // Cached data is available at once. It cannot be stale, because the cache is keyed by the
-        // stripe that the manifest names.
+        // Take the first page from the cache if it is there. It cannot be stale, because the cache
+        // is keyed by the stripe that the manifest names.
         let transports = reader.prepare_first_stripe();
         let version_id = has_versions.then_some(object_version_id);
         Ok(OpenObject {
@@ -245,7 +245,8 @@ pub struct ObjectReader {
     /// The segments (locations of the data in stripes) that have been looked up so far, starting at
     /// `position`.
     segments: VecDeque<Segment>,
-    /// Whether the read ticket was renewed after `segments` was looked up.
+    /// Set if the read ticket was renewed after `segments` was looked up. The data may have moved,
+    /// and the new ticket protects only its new location.
     are_segments_stale: bool,
     /// Offset of the first byte not yet delivered.
     delivered_offset: u64,
@@ -254,7 +255,7 @@ pub struct ObjectReader {
     end: u64,
     key_state: KeyState,
     flow: Flow,
-    /// Maximum number of bytes gathered in one step.
+    /// Maximum number of bytes in one step, that is, one read from the nodes or the cache.
     max_step_bytes: usize,
     /// Data before this offset is delivered as a copy, rather than lent to the client from the
     /// memory pool.
@@ -338,9 +339,9 @@ impl ObjectReader {
         }
     }
 
-    /// Returns the next data for the client. If pool memory can be lent, that is `bytes` itself;
-    /// otherwise it is a copy of the start of `bytes`. The client may hold the result for a long
-    /// time.
+    /// Returns the next data for the client: `bytes` itself if its pool memory can be lent, or else
+    /// a copy of its first part, with the rest put back into the buffer. Lending is limited because
+    /// the client may hold the result for a long time.
     fn deliver(&mut self, mut bytes: Bytes) -> Bytes {
         let ready_chunks = &mut self.buffer.ready_chunks;
         let is_last_step = self.position == self.end && self.buffer.prefetches.is_empty();
@@ -371,8 +372,9 @@ impl ObjectReader {
         delivered_bytes
     }
 
-    /// Decrypts the first few packages (encrypted chunks). The plaintext counts as memory lent to
-    /// the client; if too much is lent already, decrypts only one package.
+    /// Decrypts the first few of `packages` (separately encrypted chunks), and puts the rest back
+    /// into the buffer. The plaintext counts as memory lent to the client; if too much is lent
+    /// already, decrypts only one package.
     fn decrypt(&mut self, mut packages: EncryptedPackages) -> Result<Bytes, ReadError> {
         let shared = self.gateway.shared.clone();
         let max_packages = if shared
@@ -424,9 +426,9 @@ impl ObjectReader {
         }
     }
 
-    /// Takes the first stripe's data from the cache if possible. Returns the transports to report
-    /// for the whole read: the cache on a hit, or else the transports of the first stripe's shards.
-    /// Later stripes are assumed to use the same transports.
+    /// Buffers the first page from the cache if possible. Returns the transports to report for the
+    /// whole read: "cache" on a hit, or else the transports of the first stripe's shards. Later
+    /// stripes are assumed to use the same transports.
     fn prepare_first_stripe(&mut self) -> Transports {
         let contains_fetch_offset = |segment: &&Segment| {
             (segment.object_offset..segment.object_offset + u64::from(segment.extent.bytes))
@@ -468,7 +470,8 @@ impl ObjectReader {
         self.max_step_bytes = (self.max_step_bytes * 2).min(STRIPE_DATA_BYTES_MAX);
     }
 
-    /// Returns the number of object bytes from `position` to the end of the next `page_count` pages.
+    /// Returns the number of object bytes from `position` to the end of `page_count` cache pages,
+    /// counting the page that contains `position`.
     fn bytes_in_pages(&self, segment: &Segment, page_count: usize) -> usize {
         let page_bytes = match self.key_state {
             KeyState::Unencrypted => PAGE_BYTES,
@@ -589,8 +592,9 @@ impl ObjectReader {
         Ok(())
     }
 
-    /// Starts gathering the data from `position` to the next cached page. Unless `may_wait` is set,
-    /// returns false if the data is cached or the gather cannot start now.
+    /// Starts gathering the next step's data, stopping short of the next cached page. With
+    /// `may_wait`, always starts, waiting for memory and shards if necessary. Without it, returns
+    /// false if the data at `position` is cached or the gather cannot start now.
     async fn start_fetch(&mut self, segment: &Segment, may_wait: bool) -> Result<bool, ReadError> {
         let Gateway {
             shared,

@@ -1,6 +1,6 @@
-//! Connects the data path to imports ([`tenfour_remote::import`]). For a bucket without an import,
-//! the only cost is one settings lookup per listing, conditional change or read of a missing key.
-//! Reads of existing keys cost nothing extra.
+//! Connects the data path to bucket imports from other stores ([`tenfour_remote::import`]). For a
+//! bucket without an import, the only cost is one settings lookup per listing, conditional change
+//! or read of a missing key. Reads of existing keys cost nothing extra.
 
 use crate::gateway::Gateway;
 use std::sync::Arc;
@@ -18,7 +18,8 @@ impl Gateway {
         )
     }
 
-    /// Returns an import with these settings, which need not be stored yet.
+    /// Returns an import of `bucket` with these settings, which need not be stored in the bucket's
+    /// configuration yet. Returns `None` if the bucket does not exist.
     pub fn import_with(&self, bucket: BucketId, settings: ImportSettings) -> Option<Import> {
         Some(Import {
             backend: Arc::new(self.clone()),
@@ -30,8 +31,9 @@ impl Gateway {
         })
     }
 
-    /// Returns the import of a request's bucket. Call it only after a lookup found no such key,
-    /// because that lookup brings the cached configuration up to date.
+    /// Returns the import of a request's bucket, according to the cached configuration. Call it
+    /// only after the request's metadata lookup (which found no such key), because that lookup
+    /// brings the cached configuration up to date.
     pub(crate) fn import_for(
         &self,
         authorizer: &dyn Authorize,

@@ -77,7 +77,8 @@ impl LatencyTracker {
     }
 }
 
-/// Returns the bucket for a latency, with four buckets per power of two of microseconds.
+/// Returns the histogram bucket for a latency. Each doubling of the latency spans four buckets,
+/// starting at 4 µs.
 fn bucket_index(elapsed: Duration) -> usize {
     let micros = (elapsed.as_micros() as u64).max(4);
     let octave = micros.ilog2();

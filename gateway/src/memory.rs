@@ -1,16 +1,18 @@
-//! Allocates registered memory to requests, fairly and without deadlock.
+//! Allocates RDMA-registered memory to requests, fairly and without deadlock.
 //!
 //! **No request waits for memory while holding some**, except the request at the head of the queue,
 //! which holds the allocation lock. Every request that holds memory can therefore finish and
-//! release it. Waiting requests are served round-robin by user ([`turns`]). A request that would
-//! merely be faster with more memory takes only memory that is free ([`Memory::try_take`]).
+//! release it. Waiting requests are served round-robin by user ([`turns`]). Optional allocations,
+//! such as read-ahead, never wait, and take only memory that is free ([`Memory::try_take`]).
 //!
 //! A reader's buffered data is evicted if its client pauses and other requests need the memory
-//! ([`ReadaheadPool`]). The memory held by client connections is bounded ([`Memory::lend`]).
+//! ([`ReadaheadPool`]). Pool memory that is handed to client connections without a copy ("lent") is
+//! bounded ([`Memory::lend`]).
 //!
-//! *Spares* are buffers reserved at startup, each for one record (a shard with its header).
-//! Redirecting a shard to another disk can require one more buffer. The request already holds a
-//! whole stripe and must not wait for the pool, so it copies the shard into a spare.
+//! *Spares* are buffers reserved at startup, each for one record (a shard with its header). Sending
+//! a shard to another disk needs a copy with a new header, and so one more buffer. The request
+//! already holds a whole stripe and must not wait for the pool, so it copies the shard into a
+//! spare.
 
 pub(crate) mod buffer_pool;
 pub(crate) mod readahead_pool;
@@ -32,7 +34,7 @@ use tenfour_types::record::RECORD_BYTES_MAX;
 use tokio::time::{sleep, timeout};
 use turns::Turns;
 
-/// Maximum number of spares. `SPARES_POOL_DIVISOR` also limits them to a fraction of the pool.
+/// Maximum number of spares. They also take at most 1/`SPARES_POOL_DIVISOR` of the pool.
 const SPARES_MAX: usize = 12;
 const SPARES_POOL_DIVISOR: usize = 8;
 /// At most this fraction (1/N) of the pool may be lent to client connections, which can hold the
@@ -99,13 +101,13 @@ impl Memory {
         }
     }
 
-    /// Like `take_for`, but for work that is not done on behalf of a single user.
+    /// Like `take_for`, for the gateway's own work and for work that serves several users.
     pub(crate) async fn take(&self, lengths: &[usize]) -> Result<Vec<Buffer>, MemoryExhausted> {
         self.take_for(Flow::default(), lengths).await
     }
 
-    /// Waits for one buffer of each length. The caller must hold no other pool memory, except
-    /// prefetches that [`Memory::has_headroom_for`] allowed.
+    /// Waits for one buffer of each length. To avoid deadlock, the caller must hold no other pool
+    /// memory, except for prefetches that [`Memory::has_headroom_for`] allowed.
     pub(crate) async fn take_for(
         &self,
         user_flow: Flow,
@@ -195,15 +197,15 @@ impl Memory {
         self.pool.free_bytes() > half_capacity
     }
 
-    /// Returns whether half of the pool stays free if `bytes` are taken. A reader may hold memory
-    /// taken under this condition while it waits for more. Such memory totals less than half of the
-    /// pool, so it cannot block the request at the head of the queue.
+    /// Returns whether more than half of the pool stays free if `bytes` are taken. A reader may
+    /// keep memory taken under this condition while it waits for more: all such memory totals less
+    /// than half of the pool, so it cannot block the request at the head of the queue.
     pub(crate) fn has_headroom_for(&self, bytes: usize) -> bool {
         self.pool.free_bytes().saturating_sub(bytes) > self.pool.capacity_bytes() / 2
     }
 
-    /// How long an upload from a slow client may hold memory while other requests wait. The period
-    /// is shorter than `acquire_timeout`, so that the waiting requests do not time out.
+    /// How long an upload from a slow client may hold memory while other requests wait for it.
+    /// Shorter than `acquire_timeout`, so that the waiting requests do not time out.
     pub(crate) fn slow_client_grace_period(&self) -> Duration {
         self.acquire_timeout / 3
     }
@@ -269,7 +271,8 @@ impl<'a> RecordBuffer<'a> {
         self.buffer.as_deref_mut().unwrap_or_default()
     }
 
-    /// Makes the buffer read-only. Returns its guard and its first `len` bytes.
+    /// Makes the buffer read-only. Returns a guard that keeps the buffer allocated, and its first
+    /// `len` bytes. Returns `None` if it is shorter than `len`.
     pub(crate) fn freeze(mut self, len: usize) -> Option<(RecordBufferGuard<'a>, Frozen)> {
         let frozen_buffer = self.buffer.take()?.freeze();
         let record = frozen_buffer.slice(0..len);

@@ -1,6 +1,6 @@
-//! Packs small objects of one metadata group that arrive together into a shared stripe, so that
-//! they need only one write and one flush per shard in total. A stripe with little data is
-//! shortened, that is, stored with fewer than ten data shards.
+//! Packs small objects that arrive together, and belong to the same metadata group, into a shared
+//! stripe. Together they then need only one write and one flush per shard. A stripe with little
+//! data is shortened, that is, stored with fewer than ten data shards.
 //!
 //! The stripes of all metadata groups are written as one batch, so that nodes and metadata replicas
 //! can also share one flush among those stripes. [`batch_timer`] decides when a batch is written:
@@ -8,8 +8,8 @@
 //! written immediately.
 //!
 //! Only completely received and verified objects enter a stripe, so no client waits for another's
-//! upload. Each object is then committed by its own command, which includes the stripe row; the
-//! metadata tracks the stripe's live bytes.
+//! upload. Each object is then committed by its own command, which includes the stripe's metadata
+//! row; the metadata service counts how many of the stripe's bytes belong to live objects.
 //!
 //! Invariant: while any object is pending, a task is scheduled to write it
 //! ([`is_write_scheduled`](State::is_write_scheduled)).
@@ -64,7 +64,8 @@ pub(crate) struct Packer {
 /// A small object's bytes, charged to the memory budget.
 pub(crate) struct SmallObject {
     pub(crate) bytes: Vec<u8>,
-    /// Encryption key, applied once the object's position in the stripe is known.
+    /// The object's encryption key. The object is encrypted only when it is copied into the stripe,
+    /// because the ciphertext depends on its stripe id and offset.
     data_key: Option<DataKey>,
     _permit: OwnedSemaphorePermit,
 }
@@ -145,8 +146,8 @@ impl Packer {
         })
     }
 
-    /// Reserves memory for an object. Returns `None` if the object should get a stripe of its own
-    /// because it is empty or exceeds `SMALL_BYTES_MAX`.
+    /// Reserves memory for an object that will share a stripe. Returns `None` if the object must
+    /// take the ordinary write path instead, because it is empty or exceeds `SMALL_BYTES_MAX`.
     ///
     /// Also returns `None` for an object above `TINY_BYTES_MAX` if reserving would leave less than
     /// half of the budget free. Otherwise slow uploads of such objects could use up the budget and
@@ -224,8 +225,8 @@ impl Packer {
         }
     }
 
-    /// Takes the pending objects as a batch, if there are any. If the batch is not due yet, returns
-    /// `Err` with the time at which it becomes due.
+    /// Takes the pending objects as a batch if it is due. Returns `Ok(None)` if no object is
+    /// pending, and `Err` with the due time if it is too early.
     fn try_take_batch(self: &Arc<Self>) -> Result<Option<ReadyBatch>, Instant> {
         let mut state = self.state.lock();
         // Drop objects whose requests were cancelled.
@@ -285,9 +286,10 @@ fn count_objects(pending_by_group: &PendingByGroup) -> usize {
     pending_by_group.values().map(Vec::len).sum()
 }
 
-/// Returns whether a stripe is full: it has the maximum number of objects, or each shard is at
-/// least as large as the longest object. At that size an object spans at most two shards, so a
-/// larger stripe would not make a GET read from noticeably fewer nodes.
+/// Returns whether objects of these lengths fill a stripe: there are `STRIPE_OBJECTS_MAX` of them,
+/// or each shard would be at least as large as the longest object (and as `TINY_BYTES_MAX`). An
+/// object then spans at most two shards, so a larger stripe would not make a GET read from
+/// noticeably fewer nodes.
 pub(crate) fn is_full(lengths: impl Iterator<Item = usize> + Clone) -> bool {
     let longest_bytes = lengths.clone().max().unwrap_or(0).max(TINY_BYTES_MAX);
     lengths.clone().sum::<usize>() >= DATA_SHARDS * longest_bytes
@@ -312,7 +314,7 @@ async fn write_batch_when_due(packer: Arc<Packer>) {
     }
 }
 
-/// Writes a stripe for each group.
+/// Writes the objects of each metadata group to their own stripes, concurrently.
 async fn write_batch((batch, pending_by_group): ReadyBatch) {
     let mut non_empty_groups = pending_by_group
         .into_iter()
@@ -329,7 +331,7 @@ async fn write_batch((batch, pending_by_group): ReadyBatch) {
 
 impl Batch {
     async fn write(self: &Arc<Self>, group: MetaGroupId, objects: Vec<PendingObject>) {
-        // Record the disk writes in the trace of the first object that is traced, if any.
+        // The write is shared, so record it in the trace of only the first traced object, if any.
         let trace = objects
             .iter()
             .find_map(|pending_object| pending_object.trace.clone());
@@ -379,7 +381,7 @@ fn split_to_fit(objects: Vec<PendingObject>, shape: Shape) -> Vec<Vec<PendingObj
     runs
 }
 
-/// Writes one stripe, and sends each object its result.
+/// Writes one stripe, and sends the result to each object's request.
 async fn write_stripe(
     batch: &Arc<Batch>,
     group: MetaGroupId,

@@ -196,8 +196,9 @@ impl Gateway {
             };
             failpoints::trigger(failpoints::ENCODED);
 
-            // 4. Choose a placement group, a fully available one if possible, and take all
-            //    staging slots or none; write the records concurrently.
+            // 4. Choose a placement group, if possible one whose disks are all available. Reserve a
+            //    staging slot (a receive buffer on the node) for every shard in one step, and write
+            //    the shards concurrently.
             // 5. Each node revokes the gateway's access to the slot, verifies and persists the
             //    shard, and only then responds. Meanwhile the gateway hashes the data in the send
             //    buffers for the ETag.
@@ -247,7 +248,8 @@ impl Gateway {
         } = durable_data;
         let modified_ms = now_ms();
         let bucket_id = authorization.bucket.id;
-        // Set from the bucket configuration against which the command was last authorized.
+        // Whether the bucket is versioned, according to the configuration of the last commit
+        // attempt.
         let has_versions = AtomicBool::new(false);
         let make_command = |bucket: &AuthorizedBucket, command_id: CommandId| {
             has_versions.store(bucket.has_versions(), Ordering::Relaxed);
@@ -299,7 +301,8 @@ fn validate_request(destination: &Destination, size: u64) -> Result<(), WriteErr
 }
 
 /// Acquires memory for one more stripe. To avoid deadlock, a request never waits for memory while
-/// it holds other stripes; it first waits for those stripes to be written.
+/// it holds other stripes; it first waits for those stripes to be written, which frees their
+/// memory.
 async fn acquire_stripe_memory<F>(
     shared: &Shared,
     flow: Flow,
@@ -350,7 +353,7 @@ where
     .await
 }
 
-/// One stripe of the object whose shards are all durable.
+/// A stripe of the object, after all its shards have become durable.
 struct WrittenStripe {
     stripe_number: usize,
     ticket: StripeTicket,
@@ -546,7 +549,8 @@ fn to_write_error(error: CommitError) -> WriteError {
             IndexRejection::Locked => WriteError::Locked,
             IndexRejection::BucketClosed => AccessError::NoSuchBucket.into(),
             IndexRejection::StaleEpoch { .. } => WriteError::Unavailable(rejection.to_string()),
-            // The metadata group no longer remembers the command's result.
+            // The metadata group has discarded the result of this command id, so it cannot say
+            // whether the command was applied.
             IndexRejection::BelowWatermark => WriteError::OutcomeUnknown,
             other => WriteError::Metadata(other.to_string()),
         },

@@ -21,10 +21,10 @@ use tenfour_types::{
 };
 use tokio::time::{Instant, timeout};
 
-/// Lifetime of a usage sample while the quota has headroom.
+/// How long a usage sample is reused while the write fits within the quota.
 const USAGE_TTL: Duration = Duration::from_secs(1);
-/// Lifetime of a usage sample that shows the quota as used up. It is short because objects may have
-/// been deleted since the sample was taken.
+/// Minimum interval between samples, which applies when the last one shows the quota as used up. It
+/// is short because objects may have been deleted since.
 const USAGE_TTL_WHEN_FULL: Duration = Duration::from_millis(50);
 const USAGE_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -59,7 +59,7 @@ struct PendingWrite<'a> {
     authorizer: &'a dyn Authorize,
     destination: &'a Destination,
     bucket: &'a AuthorizedBucket,
-    /// The usage that must fit within the quota. For a part, this counts one object, although that
+    /// The usage that must fit within the quota. For a part, it includes one object, although that
     /// object is added only when the upload is completed.
     required_usage: Usage,
 }
@@ -203,7 +203,8 @@ impl Gateway {
         .into())
     }
 
-    /// Returns the current usage, or `None` while it is still being counted.
+    /// Returns the current usage, or `None` while the metadata groups are still counting their
+    /// existing objects.
     async fn fetch_usage(
         &self,
         scope: &QuotaScope,
@@ -339,8 +340,8 @@ impl Gateway {
             QuotaScope::Bucket(bucket.id),
             Quota::from_settings(&bucket.settings),
         );
-        // Rebalance for one request at a time, since one rebalancing may also free enough quota for
-        // the waiting requests.
+        // Hold the bucket's sample lock, so that one request rebalances at a time. Its rebalancing
+        // may also free enough quota for the waiting requests.
         let sample_slot = self.shared.usage_cache.entry(scope.clone());
         let _guard = sample_slot.lock().await;
         match self

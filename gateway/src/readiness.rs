@@ -57,8 +57,8 @@ impl Readiness {
         let result = match probe_metadata(metadata).await {
             Ok(()) => check_readable(&metadata.map(), &nodes.view_for_writing()),
             Err((group, reason)) => {
-                // The error includes network addresses, so log it instead of returning it to the
-                // caller.
+                // The error includes internal network addresses, so only log it; the readiness
+                // response names just the group.
                 if was_ready {
                     tracing::warn!(
                         %group,

@@ -26,8 +26,9 @@ use tenfour_types::{ClusterId, Epoch, LeaseId, Scaled};
 /// Losing a second lease within this time suggests that another gateway has the same name.
 const REPEATED_LOSS_WINDOW: Duration = Duration::from_mins(5);
 
-/// A client that disconnects closes all its handles at once, which must not flood the metadata
-/// service.
+/// Maximum number of concurrent metadata commits that pin or unpin an object version. A client that
+/// disconnects closes all its object handles at once, and the resulting commits must not flood the
+/// metadata service.
 pub(crate) const PIN_COMMITS_MAX: usize = 32;
 
 pub(crate) struct Shared {
@@ -37,7 +38,8 @@ pub(crate) struct Shared {
     pub(crate) metadata: Metadata,
     pub(crate) lease: ArcSwap<Lease>,
     pub(crate) lease_renewal: LeaseRenewal,
-    /// Serializes map refreshes that are triggered by a node with a newer map.
+    /// Serializes the cluster map refreshes that start when a node rejects this gateway's map as
+    /// outdated.
     pub(crate) map_refresh_lock: tokio::sync::Mutex<()>,
     pub(crate) nodes: Nodes,
     pub(crate) memory: Memory,
@@ -47,13 +49,13 @@ pub(crate) struct Shared {
     pub(crate) counters: Arc<Counters>,
     pub(crate) event_targets: Arc<EventTargets>,
     pub(crate) keys: Arc<KeyManager>,
-    /// Number of shards rejected by full disks.
+    /// Number of shard writes that were rejected because the disk was full.
     pub(crate) disk_full_rejections: AtomicU64,
     pub(crate) write_timeout: Duration,
     pub(crate) read_timeout: Duration,
     pub(crate) read_renewal_interval: Duration,
     pub(crate) replaced_read_timeout: Duration,
-    /// Limits the concurrent commits that pin or unpin the versions of object handles.
+    /// Limits the concurrent commits that pin or unpin an object version for an open object handle.
     pub(crate) pin_commit_permits: tokio::sync::Semaphore,
     pub(crate) lifecycle_day: Duration,
     pub(crate) encryption: EncryptionSettings,
@@ -71,9 +73,9 @@ pub(crate) struct LeaseRenewal {
 }
 
 impl Shared {
-    /// Returns the lease under which commands and stripes are numbered. If the cluster has ended
-    /// the lease, starts acquiring a new one, since an ended lease no longer protects reads from
-    /// garbage collection.
+    /// Returns the current lease, whose id is part of every command id and stripe id. If the
+    /// cluster has ended that lease, also starts acquiring a new one, since an ended lease no
+    /// longer protects reads from garbage collection.
     pub(crate) fn lease(self: &Arc<Self>) -> Arc<Lease> {
         let lease = self.lease.load_full();
         if lease.is_ended() {
@@ -146,8 +148,8 @@ impl Shared {
         if cached_map.epoch > stale_epoch {
             return Some(cached_map);
         }
-        // Nodes know only committed epochs, and this read is linearizable, so it returns at least
-        // the node's epoch.
+        // The node's epoch is already committed, and the refresh is a linearizable read, so the
+        // refreshed map is at least as new as the node's.
         self.metadata
             .refresh_map()
             .await

@@ -1,11 +1,11 @@
-//! The stages of a stripe being written: filled with object data, encoded in place, and addressed
-//! to disks.
+//! The stages of a stripe being written: filled with object data, encoded in place, and given shard
+//! headers that name the destination disks.
 //!
 //! Each stage consumes the previous one, so data cannot change after it has been checksummed. Data
-//! is copied only once, by the source, into the stripe's memory. Each shard has its own buffer,
-//! held until its node has accepted the shard, so a hung node pins only its own shard of each
-//! stripe. The shards that a shortened stripe omits have no buffer, so a buffer's position equals
-//! its shard's index only for data shards.
+//! is copied only once, from the upload's body into the stripe's memory. Each shard has its own
+//! buffer, held until its node has accepted the shard, so a hung node pins only its own shard of
+//! each stripe. A shortened stripe has fewer data shards and no buffers for the omitted ones, so a
+//! parity buffer's position can differ from its shard index.
 
 mod encoding;
 
@@ -21,15 +21,15 @@ use tenfour_types::{Digest, DiskId, Epoch, Shape, ShardIndex, StripeId};
 /// shards had the same alignment modulo 4 KiB, they would evict each other from the L1 cache during
 /// encoding.
 const STAGGER_BYTES: usize = 256;
-/// Shards shorter than this are not staggered. They fit in the cache anyway, and an offset could
-/// make a one-page record span two pages.
+/// Shards shorter than this are not offset by `STAGGER_BYTES`. They fit in the CPU cache anyway,
+/// and an offset could make a one-page shard record span two pages.
 const STAGGER_MIN_SHARD_BYTES: usize = 32 << 10;
 
 /// Data is copied in chunks of this size. For larger copies glibc uses `rep movsb`. On AMD CPUs,
 /// copying freshly encrypted data with that instruction takes twice as long as encrypting the data.
 const COPY_CHUNK_BYTES: usize = 1 << 10;
 
-/// Returns the offset of a shard's record in its buffer.
+/// Returns the offset of a shard's record (header, block table and payload) in its buffer.
 fn record_start(geometry: StripeGeometry, shard: usize) -> usize {
     if geometry.shard_bytes < STAGGER_MIN_SHARD_BYTES {
         0
@@ -193,7 +193,7 @@ fn object_range(geometry: StripeGeometry, shard_index: usize) -> Range<usize> {
     start..start + geometry.shard_data(shard_index).len()
 }
 
-/// Returns the payload within a shard's buffer.
+/// Returns the payload (data or parity, including padding) within a shard's buffer.
 fn payload_mut(geometry: StripeGeometry, shard_index: usize, buffer: &mut Buffer) -> &mut [u8] {
     let start = record_start(geometry, shard_index) + header_bytes(geometry.shard_bytes);
     buffer
@@ -331,8 +331,8 @@ impl AddressedStripe {
             })
     }
 
-    /// Copies a record to `buffer`, with a header for another disk or epoch. Returns the record's
-    /// length, or `None` if it does not fit.
+    /// Copies a shard's record to `buffer`, and rewrites the copy's header for `disk` and `epoch`.
+    /// Returns the record's length, or `None` if it does not fit.
     pub(crate) fn copy_record_for(
         &self,
         index: ShardIndex,

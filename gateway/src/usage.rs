@@ -1,4 +1,4 @@
-//! A gateway's cache of the most recently measured usage of buckets and users with quotas.
+//! A gateway's cache of the last measured usage of each bucket and user that has a quota.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -23,12 +23,13 @@ pub(crate) struct UsageSample {
     pub(crate) measured_at: Instant,
     pub(crate) measured_usage: Usage,
     /// Usage of the writes admitted since the measurement. This is an upper bound, since those
-    /// writes may replace existing objects or fail. The value can therefore trigger a new
-    /// measurement, but never a rejection.
+    /// writes may replace existing objects or fail. It may therefore trigger a new measurement, but
+    /// never causes a write to be rejected.
     pub(crate) admitted_usage: Usage,
 }
 
-/// The cached sample of one scope. Locked while measuring usage or rebalancing the quota's shares.
+/// The cached sample of one scope. Locked while usage is measured, or while the quota is
+/// redistributed among the metadata groups.
 type UsageSlot = tokio::sync::Mutex<Option<UsageSample>>;
 
 #[derive(Default)]

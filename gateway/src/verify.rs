@@ -1,5 +1,5 @@
-//! Asks nodes to read shards from disk and verify them. Used by operators and demonstrations;
-//! repairs nothing.
+//! Asks nodes to read shards from disk and verify them, for operator commands and demos. Damaged
+//! shards are not repaired.
 
 use crate::gateway::Gateway;
 use crate::nodes::Nodes;
@@ -18,7 +18,7 @@ const SHARDS_PER_REQUEST: usize = 200;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Gateway {
-    /// Returns, for each row, how many of its shards are intact on disk.
+    /// Returns, for each stripe, how many of its shards are intact on disk.
     pub async fn count_intact_shards(&self, stripe_rows: &[StripeRow]) -> Vec<usize> {
         let map = self.metadata().map();
         let mut shards_by_node: BTreeMap<NodeId, Vec<(usize, ShardRef)>> = BTreeMap::new();
@@ -56,7 +56,8 @@ impl Gateway {
     }
 }
 
-/// Returns the shards that the node confirms to be intact.
+/// Returns the shards that the node confirms to be intact. The `usize` beside each shard is its
+/// stripe's position in the caller's list.
 async fn verify_shards_on_node(
     nodes: &Nodes,
     node: NodeId,

@@ -2,18 +2,17 @@
 //!
 //! A stripe is processed on the CPU instead if:
 //!
-//! - the arguments are invalid, so that the CPU codec reports the error;
-//! - the shards are too large, or no slot (per-stripe buffer) is free;
+//! - the arguments are invalid (the CPU codec then returns the error);
+//! - the shards are too large, or no slot (preallocated buffer for one stripe) is free;
 //! - the device has ever failed, hung or returned wrong data.
 //!
 //! Callers see only two differences from the CPU codec: a call blocks while it waits for the
 //! device, and it makes small allocations. Block CRCs are always computed on the CPU. The data
 //! shards' CRCs are computed while the device computes parity.
 //!
-//! Every byte that the device computes is verified. [`fold_shard`] reduces each source shard to 64
-//! bytes, called a *line*. The CPU encodes or reconstructs those lines as if they were shards. The
-//! device's output shards are folded in the same way, and must give the same lines as the CPU
-//! computed.
+//! Every byte that the device computes is verified. [`fold_shard`] reduces each source shard to a
+//! 64-byte fingerprint, called a *line*. Folding is linear, so encoding or reconstructing the
+//! source lines on the CPU must give the same result as folding the device's output shards.
 //!
 //! Invariant: device output reaches the caller's memory only after verification, and the calling
 //! thread does the copy. A device that keeps writing after it was disabled can therefore corrupt
@@ -66,7 +65,8 @@ impl<D: Device> DeviceCodec<D> {
         self.engine.registrations().find(bytes).is_some()
     }
 
-    /// Submits a stripe to the device, or returns `None` if no slot is free.
+    /// Submits a stripe to the device, or returns `None` if no slot is free or the device is
+    /// disabled. `source_shard` returns a shard's bytes by its index in the stripe.
     fn try_submit<'a>(
         &self,
         work: Work,
@@ -95,9 +95,10 @@ impl<D: Device> DeviceCodec<D> {
         }))
     }
 
-    /// Waits for the device, verifies its output against `expected_lines`, and copies the output to
-    /// `outputs`. Also fills `checksums`, if given. Returns `false` if the device was disabled, in
-    /// which case the caller must recompute the outputs.
+    /// Waits for the device, checks that its output shards fold to `expected_lines`, and copies
+    /// them to `outputs`. Also fills `checksums`, if given. A mismatch disables the device. Returns
+    /// `false` if the device is disabled, in which case the caller must recompute the outputs on
+    /// the CPU.
     fn wait_and_verify<'a>(
         &self,
         pending_job: &PendingJob<D::Slot>,
@@ -138,7 +139,7 @@ impl<D: Device> DeviceCodec<D> {
     }
 }
 
-/// Whether all `lengths` equal `shard_bytes`, and such shards fit in a slot.
+/// Whether `shard_bytes` is a valid shard size that fits in a slot, and all `lengths` equal it.
 fn fits_in_slot(shard_bytes: usize, lengths: impl IntoIterator<Item = usize>) -> bool {
     (1..=SHARD_BYTES_MAX).contains(&shard_bytes)
         && shard_bytes.is_multiple_of(SHARD_ALIGN_BYTES)

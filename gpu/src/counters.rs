@@ -7,14 +7,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub(crate) struct Counters {
     /// Stripes encoded or rebuilt on the device.
     pub(crate) stripes: AtomicU64,
-    /// Data bytes in those stripes.
+    /// Data bytes in the stripes that the device processed.
     pub(crate) bytes: AtomicU64,
     /// Stripes that were selected for the device but ran on the CPU, because no slot was free or
     /// the device was disabled.
     pub(crate) declined_stripes: AtomicU64,
     /// Stripes redone on the CPU after the device failed on them.
     pub(crate) cpu_fallbacks: AtomicU64,
-    /// Stripes for which the CPU was selected.
+    /// Stripes that the selector sent straight to the CPU, without trying the device.
     pub(crate) cpu_stripes: AtomicU64,
 }
 

@@ -1,9 +1,9 @@
 //! [`Device`]: an accelerator that processes batches of stripes. The production implementation uses
 //! CUDA. Tests use the same kernels compiled for the CPU, optionally with injected faults.
 //!
-//! A job owns its slot (its stripe buffer), and submitting the job transfers ownership to the
-//! device. A hung device may still write to the slot. The slot is therefore leaked, and the caller
-//! continues without it.
+//! Submitting a job hands its slot (the buffer for its stripe) to the device until the job
+//! completes. If the device hangs, it may still write to the slot later. The slot is then leaked,
+//! and the caller continues without it.
 
 use std::fmt::Debug;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -16,8 +16,8 @@ use tenfour_types::limits::DATA_SHARDS;
 use crate::host_memory::{RegisteredSlice, Registrations};
 use crate::work::{Stripe, Work};
 
-/// Number of lanes (device streams). Each lane runs one batch at a time. With three lanes, copying
-/// in, computing and copying out overlap.
+/// Number of lanes (CUDA streams). Each lane runs one batch at a time. Three lanes let one batch
+/// copy in while a second computes and a third copies out.
 pub(crate) const LANE_COUNT: usize = 3;
 
 /// A device that runs the kernels. All methods are called on the thread that created the device.
@@ -69,8 +69,8 @@ pub(crate) enum InputLocation {
     Registered(RegisteredSlice),
 }
 
-/// Groups the jobs' stripes by `Work`, in order of first appearance. `slot_address` takes a job's
-/// index and slot, and returns the slot's start address.
+/// Groups the jobs by their `Work` (kernel and coefficients), in order of first appearance.
+/// `slot_address` takes a job's index and slot, and returns the slot's start address.
 pub(crate) fn group_by_work<S>(
     jobs: &[Job<S>],
     slot_address: impl Fn(usize, &S) -> u64,

@@ -14,7 +14,8 @@ pub(crate) const SUBTREE_LEVELS: u32 = 8;
 /// Input bytes covered by one chaining value from the device.
 pub(crate) const SUBTREE_BYTES: usize = blake3::CHUNK_LEN << SUBTREE_LEVELS;
 
-/// Returns the number of subtrees that the device computes for an input of `bytes` bytes.
+/// Returns the number of subtrees that the device hashes for an input of the given length: all but
+/// the last.
 pub(crate) fn subtree_count(bytes: usize) -> usize {
     bytes.saturating_sub(1) / SUBTREE_BYTES
 }

@@ -5,8 +5,8 @@
 //! idle, a job is launched immediately as a batch of one, so batching adds no latency at low load.
 //! Callers never call the driver themselves, so they can continue if the driver hangs.
 //!
-//! Invariant: once the device is disabled, no slot or result is handed out, and no memory that the
-//! device may still write to is freed.
+//! Invariant: once the device is disabled, callers receive no more slots (stripe buffers) or
+//! results, and no memory that the device may still write to is freed.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -168,9 +168,9 @@ impl<D: Device> Engine<D> {
     /// device.
     pub(crate) fn wait(&self, pending_job: &PendingJob<D::Slot>) -> Option<Job<D::Slot>> {
         let timeout = self.shared.batch_timeout;
-        // At worst, a job spends one batch timeout in the queue and another one running. After
-        // three timeouts, either the engine thread is hung or the whole process was suspended. Wait
-        // once more to rule out a suspension.
+        // At worst, a job spends one batch timeout in the queue and another one running. If three
+        // timeouts pass, either the engine thread is hung or the whole process was suspended. Wait
+        // for one more timeout, so that a suspension does not disable the device.
         let result = pending_job
             .0
             .recv_timeout(timeout * 3)
@@ -241,7 +241,8 @@ impl<S> Shared<S> {
         }
     }
 
-    /// Records the first failure, wakes the callers that wait for queued jobs, and leaks all slots.
+    /// Disables the device, unless it is already disabled. Records `reason`, wakes the callers of
+    /// queued jobs, and leaks the queued and the free slots.
     fn disable(&self, reason: DeviceError) {
         let mut state = self.state.lock();
         if state.failure.is_some() {

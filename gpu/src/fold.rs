@@ -1,9 +1,10 @@
-//! Folds a shard of any length into 64 bytes, called a *line*, so that the shard can be verified
-//! cheaply.
+//! Folds a shard of any length into a 64-byte fingerprint, so that the device's output can be
+//! verified cheaply.
 //!
-//! The folded line is a weighted sum of the shard's 64-byte lines. The erasure code computes every
-//! parity byte as the same linear combination of the data bytes at that offset. Folding and
-//! encoding therefore commute: the parity of the folded data equals the folded parity.
+//! The shard is split into 64-byte *lines*, and the fingerprint (the *folded line*) is a weighted
+//! sum of them in GF(2^8). The erasure code computes every parity byte as the same linear
+//! combination of the data bytes at that offset. Folding and encoding therefore commute: the parity
+//! of the folded data equals the folded parity.
 //!
 //! A single wrong byte is always detected. Several wrong bytes go undetected only if they are at
 //! the same offset within their lines and their errors cancel out.
@@ -11,13 +12,13 @@
 use tenfour_erasure::{BlockSums, crc64};
 use tenfour_types::limits::{CRC_BLOCK_BYTES, SHARD_ALIGN_BYTES};
 
-/// Number of lines that are XORed into the running sum before the sum is multiplied by two in
-/// GF(2^8). The number is odd, so that an identical error in every line of a group does not cancel
-/// out.
+/// Number of lines in a group. The running sum is multiplied by two in GF(2^8) before each group's
+/// lines are XORed into it. The number is odd, so that an identical error in every line of a group
+/// does not cancel out.
 ///
-/// Two equal errors at the same position within one group go undetected. Doubling the sum after
-/// every line would detect them. However, folding would then take more than twice as long, which is
-/// about as long as encoding.
+/// Two equal errors at the same offset in two lines of one group go undetected. Doubling the sum
+/// after every line would detect them, but would more than double the cost of folding, to about the
+/// cost of encoding on the CPU.
 const LINES_PER_GROUP: usize = 15;
 
 pub(crate) type FoldedLine = [u8; SHARD_ALIGN_BYTES];

@@ -30,7 +30,7 @@ const REGISTER_TIMEOUT_PER_GIB: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("no usable GPU: {reason}. Searched for {} and {}, and found:\n{found}", CUDA_LIBRARIES[0], CUDA_LIBRARIES[1])]
 pub struct OpenError {
-    /// The missing component, or the failure.
+    /// What is missing, or what failed.
     pub reason: String,
     /// The driver and devices detected on this machine.
     pub found: Probe,
@@ -73,9 +73,10 @@ impl Gpu {
         })
     }
 
-    /// Opens the first device, as selected by `CUDA_VISIBLE_DEVICES`. `cpu` is the CPU codec.
-    /// `processors` is the number of calls that the CPU can run concurrently at full speed. Unless
-    /// `policy` is `Always`, nothing is offloaded to the device until [`Gpu::measure`] has run.
+    /// Opens the first device that `CUDA_VISIBLE_DEVICES` leaves visible. `cpu` is the codec for
+    /// verification and fallback. `processors` is the number of codec calls that the CPU can run
+    /// concurrently at full speed. Unless `policy` is `Always`, nothing is offloaded to the device
+    /// until [`Gpu::measure`] has run.
     pub fn open(
         cpu: Arc<dyn Codec>,
         policy: OffloadPolicy,
@@ -141,8 +142,8 @@ impl Gpu {
         self.failure()
     }
 
-    /// Registers host memory, so that the device reads it without a staging copy. The range must be
-    /// whole pages, and `owner` must keep it mapped.
+    /// Registers `bytes` bytes of host memory at address `start`, so that the device reads them
+    /// without a staging copy. The range must be whole pages, and `owner` must keep it mapped.
     pub fn register(
         &self,
         owner: impl Any + Send + Sync,
@@ -160,8 +161,9 @@ impl Gpu {
         })
     }
 
-    /// Calls the driver with a timeout, extended by `extra_timeout`. Disables the device on
-    /// timeout.
+    /// Runs `call` on a separate thread, and waits for at most `STARTUP_TIMEOUT` plus
+    /// `extra_timeout`. A timeout disables the device. Fails without running `call` if the device
+    /// is already disabled.
     fn call_driver<T: Send + 'static>(
         &self,
         extra_timeout: Duration,
@@ -253,9 +255,9 @@ impl Gpu {
         &self.module
     }
 
-    /// Runs benchmarks, each for `duration`. The kernels are measured without transfers, and
-    /// compared with a plain copy within device memory. Shards of up to `SHARD_BYTES_MAX` are also
-    /// measured end to end, including the transfers.
+    /// Runs benchmarks, each for `duration`. The kernels are measured without host transfers, and
+    /// compared with a plain copy within device memory. For shards of up to `SHARD_BYTES_MAX`,
+    /// encoding is also measured end to end, including the transfers.
     pub fn bench(
         &self,
         shard_sizes: &[usize],
@@ -267,7 +269,7 @@ impl Gpu {
                 self.bench_kernels(shard_bytes, duration)
             })?);
             if shard_bytes > SHARD_BYTES_MAX {
-                continue; // Too large for a slot.
+                continue; // The shard does not fit in the engine's stripe buffers.
             }
             let mut pinned_stripes = self.allocate_pinned(SLOT_COUNT)?;
             let mut host_memory = vec![vec![0xa5; MEASURED_STRIPE_BYTES_MAX]; SLOT_COUNT];
@@ -358,7 +360,8 @@ impl Gpu {
         Ok(rows)
     }
 
-    /// Allocates pinned stripes that the device reads without a staging copy.
+    /// Allocates stripe buffers in pinned host memory, which the device reads without a staging
+    /// copy.
     fn allocate_pinned(&self, stripe_count: usize) -> Result<PinnedStripes<'_>, DeviceError> {
         let mut pinned_stripes = PinnedStripes {
             gpu: self,
@@ -381,8 +384,8 @@ impl Gpu {
     }
 }
 
-/// Repeats `launch` for `duration`, in batches that each take well under a second. Returns the
-/// number of launches and the elapsed time.
+/// Repeats `launch` for `duration`. Waits for the device after every few launches, so that no wait
+/// comes near `BATCH_TIMEOUT`. Returns the number of launches and the elapsed time.
 fn repeat_launches(
     memory: &mut DeviceMemory,
     duration: Duration,

@@ -3,8 +3,8 @@
 //! Invariant: a [`RegisteredSlice`] is created only for a slice within a registered range, and a
 //! range's owner is kept alive while the range is registered.
 //!
-//! The device never writes to registered memory. A caller that has stopped waiting for the device
-//! may therefore reuse or release the memory at any time.
+//! The device only reads registered memory. A caller that has timed out waiting for the device may
+//! therefore reuse or release the memory at any time.
 
 use std::any::Any;
 use std::fmt;
@@ -29,7 +29,8 @@ pub(crate) struct RegisteredSlice {
 }
 
 impl Registrations {
-    /// Adds a range. `owner` keeps the range registered with the driver until the range is removed.
+    /// Adds a range. `owner` is dropped when the range is removed, and must keep the range
+    /// registered with the driver until then.
     pub(crate) fn add(&self, start: usize, bytes: usize, owner: impl Any + Send + Sync) {
         self.0.write().push(RegisteredRange {
             start,

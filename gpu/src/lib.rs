@@ -10,9 +10,10 @@
 //! [`CudaDevices`] gives access to applications' device memory, so that clients can upload from
 //! that memory and download into it.
 //!
-//! **Nothing here has run on a GPU yet.** The kernels are checked byte for byte against the
-//! reference in two ways: their source is compiled for the CPU, and the bundled PTX is run by an
-//! interpreter. The handling of hangs and errors is tested with mock devices that inject faults.
+//! **Nothing here has run on a GPU yet.** The kernels' output is compared byte for byte with the
+//! reference implementation's in two ways: their source is compiled for the CPU, and the bundled
+//! PTX is run by an interpreter. The handling of hangs and errors is tested with mock devices that
+//! inject faults.
 //!
 //! This crate knows nothing about nodes or gateways, and does not link to CUDA at build time, so it
 //! works on machines without a driver.

@@ -1,8 +1,8 @@
 //! Measures the time to encode or reconstruct a stripe on the CPU and the GPU, for codec selection
 //! at startup and for benchmarks.
 //!
-//! Invariant: CPU and GPU measurement rounds alternate, and each result is the median over its
-//! rounds.
+//! CPU and GPU measurement rounds alternate, so that a change in machine load affects both alike.
+//! Each result is the median over its rounds.
 
 use std::time::{Duration, Instant};
 
@@ -14,7 +14,8 @@ use crate::codec::DeviceCodec;
 use crate::device::Device;
 use crate::selector::{Cost, Costs, Operation};
 
-/// Shard sizes that are measured. Other sizes use the next smaller measured size.
+/// Shard sizes that are measured. For any other size, the selector uses the costs of the next
+/// smaller measured size.
 const MEASURED_SHARD_SIZES: [usize; 5] = [4 << 10, 16 << 10, 64 << 10, 256 << 10, SHARD_BYTES_MAX];
 /// Number of rounds from which the median is taken.
 const ROUNDS: usize = 5;
@@ -30,8 +31,9 @@ pub struct Row {
     pub op: &'static str,
     /// Size of each shard.
     pub shard_bytes: usize,
-    /// Location of the data: `device` (GPU memory; the kernel alone), `registered` (pinned host
-    /// memory, copied by DMA) or `host` (pageable memory, copied through a staging buffer).
+    /// Where the data resides: `device` (GPU memory, so only the kernel is measured), `registered`
+    /// (pinned host memory, copied by DMA) or `host` (pageable memory, copied through a staging
+    /// buffer).
     pub residency: &'static str,
     /// Number of concurrent callers.
     pub callers: usize,
@@ -126,8 +128,8 @@ fn median<T: Ord + Copy + Default>(mut values: Vec<T>) -> T {
 }
 
 /// Measures the cost of each operation and shard size, using `memory` as the stripe buffer.
-/// `memory` must hold 14 shards of the maximum size, and may or may not be registered. Takes well
-/// under a second.
+/// `memory` must hold 14 shards of the maximum size. The results record whether it is registered
+/// with the driver. Takes well under a second.
 pub(crate) fn measure_costs<D: Device>(
     codec: &DeviceCodec<D>,
     memory: &mut [u8],

@@ -12,7 +12,8 @@ use crate::device::{DeviceError, call_with_timeout, catch_driver_panic};
 use crate::ffi::{self, FoundDevice};
 use crate::selector::STARTUP_TIMEOUT;
 
-/// The libraries that [`probe`] tries to load, by their Linux names.
+/// Descriptions, for messages, of the libraries that [`probe`] tries to load: the driver, then the
+/// run-time compiler.
 pub const CUDA_LIBRARIES: [&str; 2] = [
     "libcuda.so (the NVIDIA driver)",
     "libnvrtc.so (the run-time compiler)",
@@ -23,14 +24,14 @@ pub const CUDA_LIBRARIES: [&str; 2] = [
 pub struct Probe {
     /// The driver's CUDA version as `(major, minor)`, or the reason why no driver is usable.
     pub driver: Result<(i32, i32), String>,
-    /// Whether the run-time compiler's library can be loaded.
+    /// Whether NVRTC, CUDA's run-time compiler, can be loaded.
     pub compiler: bool,
     /// The devices, in the driver's order; empty without a driver.
     pub devices: Vec<FoundDevice>,
 }
 
 /// Detects the driver, the run-time compiler and the devices. Times out after a minute, multiplied
-/// by the process's `TimeScale`. Creates no context on any device.
+/// by the process-wide timeout factor (`TimeScale`). Creates no CUDA context on any device.
 #[must_use]
 pub fn probe() -> Probe {
     probe_with_timeout(STARTUP_TIMEOUT)

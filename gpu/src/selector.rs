@@ -1,12 +1,12 @@
 //! [`CodecSelector`]: chooses between the GPU and the CPU for each stripe.
 //!
-//! The choice uses costs measured on this machine for the stripe's size and kind of memory. With
-//! idle cores, the selector picks the option with the lower latency. When all cores are already
-//! encoding, it picks the option that uses less CPU time. Offloading also takes CPU time, because
-//! the CPU still does the copies and checksums.
+//! The choice uses costs measured on this machine for the stripe's shard size and kind of memory
+//! (registered with the driver or not). With idle cores, the selector picks the option with the
+//! lower latency. When all cores are already encoding, it picks the option that uses less CPU time.
+//! Offloading also takes CPU time, because the CPU still does the copies and checksums.
 //!
-//! Invariant: no stripe is offloaded before the device has been measured, unless the operator has
-//! forced GPU use.
+//! Invariant: no stripe is offloaded before the device has been measured, unless the policy is
+//! [`OffloadPolicy::Always`].
 
 use std::fmt;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ use crate::device::Device;
 pub enum OffloadPolicy {
     /// Offload only stripes for which the GPU was measured to be cheaper.
     Measured,
-    /// Offload every stripe for which the GPU has capacity.
+    /// Offload every stripe, as long as the GPU has a free stripe buffer.
     Always,
 }
 
@@ -66,9 +66,9 @@ pub struct Cost {
 pub struct Costs(pub Vec<Cost>);
 
 impl Costs {
-    /// Whether the device is the better choice. Uses the costs of the largest measured shard size
-    /// that does not exceed `shard_bytes`. This is conservative, because the device's advantage
-    /// grows with size.
+    /// Whether the device is cheaper than the CPU for such a stripe. Uses the costs of the largest
+    /// measured shard size that does not exceed `shard_bytes`, and returns false if there is none.
+    /// Rounding down favours the CPU, because the device's advantage grows with size.
     fn prefers_device(
         &self,
         operation: Operation,
@@ -102,8 +102,9 @@ impl Costs {
             .any(|cost| cost.device.min(cost.device_busy) < cost.cpu)
     }
 
-    /// Returns the smallest shard size at which the device is chosen for encoding. `is_loaded`
-    /// means that all cores are already encoding.
+    /// Returns the smallest measured shard size at which the device is chosen for encoding, or
+    /// `None` if it is never chosen. `is_registered` selects the costs for registered memory.
+    /// `is_loaded` means that all cores are already encoding.
     #[must_use]
     pub fn min_offloaded_shard_bytes(&self, is_registered: bool, is_loaded: bool) -> Option<usize> {
         let mut sizes: Vec<usize> = self.0.iter().map(|cost| cost.shard_bytes).collect();
@@ -184,7 +185,7 @@ impl<D: Device> CodecSelector<D> {
         *self.costs.write() = costs;
     }
 
-    /// Whether any stripes are offloaded to the device.
+    /// Whether the policy and the measured costs allow any stripe to be offloaded to the device.
     pub(crate) fn is_device_useful(&self) -> bool {
         self.policy == OffloadPolicy::Always || self.costs.read().ever_prefers_device()
     }
@@ -193,7 +194,7 @@ impl<D: Device> CodecSelector<D> {
         match self.policy {
             OffloadPolicy::Always => true,
             OffloadPolicy::Measured => {
-                // Add 1 for the current call.
+                // Count the current call too, which is not yet in `active_cpu_calls`.
                 let is_cpu_saturated =
                     self.active_cpu_calls.load(Ordering::Relaxed) + 1 >= self.processor_count;
                 let is_registered = self.codec.is_registered(sample_shard);
@@ -225,8 +226,9 @@ impl<D: Device> Codec for CodecSelector<D> {
         }
     }
 
-    /// True if any stripe may be offloaded. The caller must then not split stripes, because the
-    /// selector compares each call's shard length with costs that were measured for whole stripes.
+    /// True if any stripe may be offloaded. The caller must then not encode a stripe in parts,
+    /// because the selector compares each call's shard length with costs that were measured for
+    /// whole stripes.
     fn takes_whole_stripes(&self) -> bool {
         self.is_device_useful() && self.codec.takes_whole_stripes()
     }

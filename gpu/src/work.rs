@@ -1,25 +1,26 @@
 //! Describes a kernel's work on one stripe, and builds the kernel's parameters. The layout of the
 //! parameters must match the structs in `kernel/code.cu` exactly.
 //!
-//! Invariant: a stripe's memory is fourteen buffers of equal length: the ten sources in the order
-//! of [`Work::sources`], then the requested shards. A kernel therefore needs no other memory, and
-//! its output is contiguous.
+//! In a slot (stripe buffer), a stripe occupies up to fourteen consecutive buffers of equal length:
+//! the ten sources in the order of [`Work::sources`], then the requested shards. A kernel therefore
+//! needs no other memory, and its output is contiguous.
 
 use tenfour_erasure::Plan;
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, TOTAL_SHARDS};
 
-/// Maximum number of stripes per launch.
+/// Maximum number of stripes per kernel launch.
 pub(crate) const STRIPES_MAX: usize = 24;
-/// Threads per block.
+/// Number of threads in a CUDA thread block.
 pub(crate) const THREADS_PER_BLOCK: u32 = 256;
 /// Bytes of each shard that one thread processes.
 const VECTOR_BYTES: usize = 16;
-/// Up to this many shards are rebuilt with a plain matrix product, which then needs fewer
-/// multiplications than the syndrome form and the same or less memory traffic. Larger counts use
-/// the syndrome form.
+/// Maximum number of shards that are rebuilt with a plain matrix product. Up to this count, the
+/// product needs fewer multiplications than the syndrome form (see [`Plan`]), and no more memory
+/// traffic. Larger counts use the syndrome form.
 const PLAIN_PRODUCT_ROWS_MAX: usize = 2;
 
-/// The functions of `kernel/code.cu`.
+/// The kernels of `kernel/code.cu`. The digit in a name is the number of shards that the kernel
+/// rebuilds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kernel {
     Encode,
@@ -49,7 +50,8 @@ impl Kernel {
     }
 }
 
-/// The work for one stripe. Stripes with equal `Work` share a kernel launch.
+/// What to compute for one stripe: the kernel, its source and output shards, and its coefficients.
+/// Stripes with equal `Work` share a kernel launch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Work {
     pub(crate) kernel: Kernel,
@@ -113,8 +115,9 @@ impl Work {
         &self.output_indices[..self.output_count]
     }
 
-    /// Builds the kernel's second parameter, a `Product` or `Syndrome` struct of `kernel/code.cu`.
-    /// Both consist only of 32-bit words, so they have no padding.
+    /// Builds the kernel's second parameter, which is the struct `Product` or `Syndrome` of
+    /// `kernel/code.cu`. Both structs consist only of 32-bit words, so they have no padding. Empty
+    /// for `Kernel::Encode`, which has no second parameter.
     pub(crate) fn plan_parameter(&self) -> Vec<u32> {
         let coefficients_per_row = match self.kernel {
             Kernel::Encode => return Vec::new(),
@@ -180,13 +183,13 @@ impl Stripe {
         }
     }
 
-    /// Returns the number of thread blocks needed.
+    /// Returns the number of CUDA thread blocks needed to cover the stripe's shards.
     fn block_count(&self) -> u32 {
         self.vector_count.div_ceil(u64::from(THREADS_PER_BLOCK)) as u32
     }
 }
 
-/// The kernels' first parameter.
+/// The kernels' first parameter: the stripes of one launch. Matches `Batch` in `kernel/code.cu`.
 #[repr(C)]
 #[derive(Debug)]
 pub(crate) struct Batch([Stripe; STRIPES_MAX]);

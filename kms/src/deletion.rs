@@ -16,9 +16,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Disables a key immediately, and schedules its deletion after `waiting_period`.
 ///
 /// Cluster time advances only while something depends on it, so its current value may be
-/// arbitrarily stale. This function therefore first marks the key as pending deletion, which makes
-/// cluster time advance. The waiting period starts only after cluster time has advanced. If the
-/// call is interrupted before the period starts, the key stays disabled but is not deleted.
+/// arbitrarily stale, and a waiting period counted from it could end too early. This function
+/// therefore first marks the key as pending deletion, without a deletion time, which makes cluster
+/// time advance. It sets the deletion time only after cluster time has advanced. If the call is
+/// interrupted before that, the key stays disabled but is not deleted.
 pub async fn delete_after(
     store: &dyn KeyringStore,
     key_id: &str,

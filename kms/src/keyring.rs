@@ -17,7 +17,8 @@ use tenfour_types::SharedMap;
 /// The key that wraps data keys for SSE-S3, and for SSE-KMS requests that name no key. Created on
 /// first use.
 pub const DEFAULT_KEY_ID: &str = "default";
-/// Placeholder deletion time of a key whose waiting period has not started yet.
+/// Placeholder for `delete_at_s` of a key that is pending deletion, but whose waiting period has
+/// not started yet.
 pub const DELETION_TIME_UNSET: u64 = u64::MAX;
 /// Maximum length of a key id.
 const KEY_ID_BYTES_MAX: usize = 128;
@@ -50,11 +51,12 @@ pub struct KeyringKey {
     /// Creation time, in Unix seconds.
     pub created_s: u64,
     pub state: KeyState,
-    /// Scheduled deletion time, in Unix seconds. The metadata service keeps cluster time advancing
-    /// as long as any key document contains this field's name, so it must be omitted when unset.
+    /// Scheduled deletion time, in Unix seconds. The field must be omitted from the JSON when
+    /// unset: the metadata service searches the key documents for the field's name, and keeps
+    /// cluster time advancing as long as it finds it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delete_at_s: Option<u64>,
-    /// If set, using the key with SSE-KMS requires a policy that allows it.
+    /// If set, a requester may use the key with SSE-KMS only if a policy allows that use.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub restricted: bool,
     /// Key material, oldest first. The newest version wraps new data keys; all versions can unwrap.
@@ -75,7 +77,7 @@ pub struct KeyVersion {
     pub sealed: String,
 }
 
-/// All keys in one version of the cluster configuration.
+/// All keys of the cluster, as of one version of the cluster configuration.
 #[derive(Debug, Default)]
 pub struct Keyring {
     keys: BTreeMap<String, KeyringKey>,
@@ -165,9 +167,9 @@ impl Keyring {
         self.keys.values().flat_map(|key| &key.versions)
     }
 
-    /// Returns the master key for sealing new key material. This is the master key that sealed the
-    /// newest existing key version. A newly added master key is not used until the keyring is
-    /// resealed, because some gateways may not have it yet.
+    /// Returns the master key for sealing new key material: the one that sealed the newest existing
+    /// key version or, if the keyring is empty, the first one configured. A newly added master key
+    /// is not used until the keyring is resealed, because some gateways may not have it yet.
     fn master_key_for_sealing<'a>(
         &self,
         master_keys: &'a MasterKeys,
@@ -230,7 +232,8 @@ impl Keyring {
         new_master_key: &MasterKey,
     ) -> Result<DocumentChanges, KeyError> {
         if let Some(id) = self.unparsable_ids().next() {
-            // `find` always fails for an unparsable key, so this returns its error.
+            // Resealing would skip the unparsable key, so fail instead. `find` always fails for
+            // such a key, and supplies the error.
             return self.find(id).map(|_| Vec::new());
         }
         let mut changes = Vec::new();

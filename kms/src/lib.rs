@@ -5,8 +5,8 @@
 //! IAM documents. The keyring is sealed (encrypted) with [`master`] keys that operators supply to
 //! the gateways. External keys, in Vault or AWS KMS, are used through [`service`].
 //!
-//! Keyring keys are unsealed for each use and then dropped. The only keys in a gateway's memory are
-//! the master keys and the data keys that are in use.
+//! A keyring key is unsealed for each use and then dropped, so unsealed keyring keys do not stay in
+//! a gateway's memory. Master keys, data keys in use, and cached keys from key services do.
 
 pub mod deletion;
 pub mod keyring;
@@ -31,8 +31,8 @@ use tenfour_metadata_client::api::Config;
 use tenfour_types::{Encryption, EncryptionKind};
 use thiserror::Error;
 
-/// First byte of a stored data key that was wrapped with a keyring key. The id of the key version
-/// follows this byte.
+/// First byte of a stored data key that was wrapped with a keyring key. It is followed by the id of
+/// the key version (a big-endian `u32`) and the wrapped key.
 const KEYRING_WRAPPED_TAG: u8 = 1;
 /// First byte of a stored data key that was wrapped through an external key service.
 const SERVICE_WRAPPED_TAG: u8 = 2;
@@ -43,7 +43,7 @@ pub struct KeysConfig {
     /// The keys that seal the keyring. Empty by default. Without a master key, the gateway can
     /// neither use nor create keyring keys.
     pub master_keys: MasterKeys,
-    /// External key services. None by default.
+    /// External key services. Empty by default.
     pub services: Vec<ServiceConfig>,
     /// The region in the ARNs of keyring keys, as used in policies. Default `us-east-1`.
     pub region: String,
@@ -60,7 +60,7 @@ impl Default for KeysConfig {
     }
 }
 
-/// The encryption that a request or its bucket specifies for an object.
+/// The encryption to apply to an object, as specified by the request or by the bucket's default.
 #[derive(Debug, Clone)]
 pub enum EncryptionRequest {
     /// SSE-S3, with the cluster's default key.
@@ -118,8 +118,8 @@ pub enum KeyError {
          request"
     )]
     CustomerKeyNeeded,
-    /// A stored key is malformed, or failed authentication although the correct wrapping key was
-    /// used.
+    /// A wrapped data key or sealed keyring key is malformed, or failed authentication although the
+    /// correct wrapping key was used.
     #[error("the object's data key cannot be decrypted: the stored key is damaged")]
     Damaged,
     /// The requested key operation is invalid.
@@ -196,7 +196,8 @@ impl KeyManager {
         ))
     }
 
-    /// Returns whether the key that wraps an object's data key is disabled or pending deletion.
+    /// Returns whether the keyring key that wraps an object's data key is disabled or pending
+    /// deletion. Returns false if the key is missing, or is not a keyring key.
     pub fn is_key_unusable(&self, config: &Config, encryption: &Encryption) -> bool {
         matches!(
             self.check_key_usable_cached(config, encryption),
@@ -213,7 +214,7 @@ impl KeyManager {
         encryption: &Encryption,
     ) -> Result<(), KeyError> {
         match self.check_key_usable_cached(config, encryption) {
-            // The key may be newer than the cached keyring.
+            // The key may have been created after the keyring was cached.
             Err(KeyError::NoSuchKey(_)) => {
                 Keyring::from_config(&*self.store.latest_config().await?)
                     .find_enabled(&encryption.key_id)?;
@@ -242,7 +243,7 @@ impl KeyManager {
     }
 
     /// Generates a data key. Returns the plaintext key, and the `Encryption` record to store with
-    /// the object, which contains the wrapped key.
+    /// the object. The record contains the wrapped key.
     pub async fn generate_data_key(
         &self,
         config: &Config,
@@ -379,7 +380,9 @@ impl KeyManager {
         })
     }
 
-    /// Resolves a key name to the key's id and, for an external key, its key service.
+    /// Resolves a key name to the key's id and, for an external key, its key service. A service
+    /// that lists the key by name takes precedence, then the keyring, then a service with the
+    /// wildcard entry.
     ///
     /// Uses the cached keyring to avoid a metadata query per write. The cache is recent enough,
     /// because creating a key succeeds only after all gateways have received the key.
@@ -502,7 +505,8 @@ pub fn now_s() -> u64 {
         .map_or(0, |time_since_epoch| time_since_epoch.as_secs())
 }
 
-/// Extracts the key id from a key name, which may be an ARN or an alias.
+/// Extracts the key id from a key name, which may be a bare id, an ARN, or have the prefix `key/`
+/// or `alias/`.
 pub fn key_id_from_name(key_name: &str) -> &str {
     let resource = if key_name.starts_with("arn:") {
         key_name.rsplit(':').next().unwrap_or(key_name)

@@ -1,5 +1,5 @@
-//! Periodic key maintenance: evicts expired cache entries, and deletes keys whose deletion waiting
-//! period has ended.
+//! Periodic key maintenance: evicts expired keys from the key service caches, and deletes keyring
+//! keys whose deletion waiting period has ended.
 
 use crate::keyring::Keyring;
 use crate::{KeyError, KeyManager, store};
@@ -82,7 +82,7 @@ impl KeyManager {
         .map(|(name, is_set)| (name.to_owned(), is_set.into()))
     }
 
-    /// Permanently removes keys whose deletion time has passed. Every gateway runs this removal.
+    /// Permanently removes keys whose deletion time has passed. This runs on every gateway.
     pub(super) async fn remove_overdue_keys(&self) {
         match self.try_remove_overdue_keys().await {
             Ok(false) => {}

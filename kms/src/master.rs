@@ -7,8 +7,8 @@ use tenfour_encryption::{DataKey, WrappingKey};
 use thiserror::Error;
 use zeroize::Zeroizing;
 
-/// Maximum number of master keys. Rotation needs two. The others allow a gateway to read keyrings
-/// from old backups, which are sealed with earlier master keys.
+/// Maximum number of master keys. A master key rotation needs two. The remainder leave room for
+/// earlier master keys, which are needed to read the keyrings in old backups.
 const MASTER_KEYS_MAX: usize = 16;
 const NAME_DERIVATION_CONTEXT: &str = "tenfour 2026 names of master keys v1";
 /// Length of the hash prefix that names a master key. The prefix is long enough to avoid collisions
@@ -18,7 +18,7 @@ const NAME_HASH_BYTES: usize = 6;
 /// Why master keys could not be parsed. The error never includes the input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum MasterKeyError {
-    /// The entry at this 1-based position is not a valid key.
+    /// The entry at this position (counted from 1) is not 64 hexadecimal digits.
     #[error(
         "master key number {0} is not 64 hexadecimal digits; generate one with `openssl rand -hex 32`"
     )]
@@ -87,7 +87,7 @@ impl MasterKey {
         }
     }
 
-    /// Returns the key's public name, which reveals nothing about the key.
+    /// Returns the master key's name: a short hash that is safe to store and log.
     pub fn name(&self) -> &str {
         &self.name
     }

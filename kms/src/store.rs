@@ -1,5 +1,6 @@
-//! Storage for the keyring's documents. Updates use optimistic concurrency: a change is computed
-//! from the latest revision, and is committed only if that revision is still the latest.
+//! Storage for the keyring, which consists of one JSON document per key. Updates use optimistic
+//! concurrency: a change is computed from the latest revision, and is committed only if that
+//! revision is still the latest.
 
 use crate::keyring::{DocumentChanges, Keyring};
 use crate::{KeyError, now_s};
@@ -19,10 +20,10 @@ const COMMIT_ATTEMPTS_MAX: usize = 10;
 /// Stores the keyring's documents.
 #[async_trait]
 pub trait KeyringStore: Send + Sync {
-    /// Returns the locally cached configuration.
+    /// Returns the locally cached cluster configuration, which contains the keyring.
     fn cached_config(&self) -> Arc<Config>;
 
-    /// Fetches the latest configuration.
+    /// Fetches the latest cluster configuration.
     async fn latest_config(&self) -> Result<Arc<Config>, KeyError>;
 
     /// Returns the cluster time in Unix seconds, as agreed by a majority of the cluster's machines.
@@ -109,7 +110,7 @@ impl KeyringStore for Metadata {
     }
 }
 
-/// An in-memory store, whose documents are lost when it is dropped.
+/// An in-memory [`KeyringStore`]. The keyring is lost when the store is dropped.
 #[derive(Default)]
 pub struct MemoryStore(Mutex<Arc<Config>>);
 

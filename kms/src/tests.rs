@@ -9,8 +9,8 @@ use async_trait::async_trait;
 const OLD_MASTER_KEY: &str = "0101010101010101010101010101010101010101010101010101010101010101";
 const NEW_MASTER_KEY: &str = "0202020202020202020202020202020202020202020202020202020202020202";
 
-/// Creates one key manager per entry of `master_key_texts`, with that entry's master keys. The
-/// managers share one keyring.
+/// Creates one key manager for each string in `master_key_texts`. A string lists that manager's
+/// master keys, and may be empty. The managers share one keyring.
 fn key_managers<const N: usize>(master_key_texts: [&str; N]) -> [KeyManager; N] {
     let store = Arc::<MemoryStore>::default();
     let new_manager = |master_key_text: &str| {
@@ -380,7 +380,8 @@ async fn master_key_can_be_rotated_with_rolling_restart() {
     let [old_gateway, dual_key_gateway, new_gateway] =
         key_managers([OLD_MASTER_KEY, &both_master_keys, NEW_MASTER_KEY]);
     let (_, first_encryption) = old_gateway.generate(&EncryptionRequest::S3).await.unwrap();
-    // A gateway that has both master keys still seals with the old one, which all gateways have.
+    // A gateway that has both master keys still seals (encrypts) new key material with the old
+    // master key, because all gateways have that one.
     update_keyring(&*dual_key_gateway.store, |keyring| {
         keyring.create(&dual_key_gateway.master_keys, "b", "", 2)
     })

@@ -1,5 +1,5 @@
-//! Fuzz targets for input from peers and disks. Regular tests replay them over `fuzz/corpus`. The
-//! state machine's fuzz targets are in `state/fuzz.rs`.
+//! Fuzz targets for input from peers and disks. Regular tests run them on the inputs in
+//! `fuzz/corpus`. The state machine's fuzz targets are in `state/fuzz.rs`.
 //!
 //! Each function takes arbitrary bytes, panics if an invariant is violated, and returns whether the
 //! input was valid. Where a checksum would reject almost all input, the bytes are also tried with a
@@ -98,8 +98,8 @@ pub fn hello(bytes: &[u8]) -> bool {
     true
 }
 
-/// Fuzzes the decoders of frame bodies, log rows and entry payloads; the first byte selects the
-/// type.
+/// Fuzzes the decoders of frame bodies, stored Raft log records and Raft entry payloads; the first
+/// byte selects the type.
 pub fn messages(bytes: &[u8]) -> bool {
     let checks: [fn(&[u8]) -> bool; 20] = [
         round_trips::<Envelope<IndexCommand>>,
@@ -151,7 +151,7 @@ fn round_trips<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> bool {
     true
 }
 
-/// Checks that rebuilding a valid batch from its envelopes gives the same batch.
+/// Checks that rebuilding a valid batch from the encoded commands in it gives the same batch.
 fn check_batch(bytes: &[u8]) -> bool {
     let Ok((batch, [])) = postcard::take_from_bytes::<Batch>(bytes) else {
         return false;
@@ -179,8 +179,8 @@ pub fn marks(bytes: &[u8]) -> bool {
     check_block(&mark::with_checksum(bytes)) | check_block(bytes)
 }
 
-/// Fuzzes the search for the intact prefix of the journal of fjall (the storage engine). Checks
-/// that truncating the journal to that prefix is idempotent.
+/// Fuzzes `intact_prefix_bytes`, which finds where to truncate a torn journal of fjall (the storage
+/// engine). Checks that the truncation is idempotent.
 pub fn journal(bytes: &[u8]) -> bool {
     let intact_prefix_len = |bytes: &[u8]| {
         intact_prefix_bytes(bytes)
@@ -465,7 +465,7 @@ mod tests {
         postcard::to_extend(value, vec![type_selector]).unwrap()
     }
 
-    /// Seed messages about object versions.
+    /// Returns corpus seeds for the messages that involve S3 object versioning.
     fn version_message_seeds() -> Vec<(&'static str, Vec<u8>)> {
         let Envelope { id, config, .. } = envelope();
         let (bucket, key) = (BucketId(3), ObjectKey::new("photos/ä").unwrap());

@@ -1,18 +1,18 @@
 //! Rebuilds the replicas of a stopped metadata service, from a backup or from a surviving replica.
 //!
 //! Each rebuilt replica gets a full copy of the state. The first replica is loaded from the source
-//! and prepared for restart, and the others are copied from it. Replicas that are not rebuilt count
-//! as members with lost stores, and rejoin when they start with empty directories.
+//! and prepared for restart, and the others are copied from it. Replicas that are not rebuilt are
+//! treated as members that have lost their data, and rejoin when they start with empty directories.
 //!
-//! Replicas are built in staging directories, and installed when all are complete
-//! ([`StagedRestore::install`]). A restore that was interrupted during staging starts over. One
-//! that was interrupted during installation resumes.
+//! Replicas are built in staging directories. When all are complete, they are installed, that is,
+//! moved into place ([`StagedRestore::install`]). A restore that was interrupted during staging
+//! starts over. One that was interrupted during installation resumes.
 //!
 //! Invariant: an existing replica's files are never modified, and are moved aside only after all
 //! new replicas are complete.
 //!
-//! The cluster keeps its id. The replicas get new incarnations, so that no old replica is accepted
-//! if it comes back.
+//! The cluster keeps its id. The replicas get new incarnations (random ids of their databases), so
+//! that no old replica is accepted if it comes back.
 
 mod compare;
 mod load;
@@ -39,11 +39,12 @@ use tenfour_metadata_client::backup::{Chain, StoredShard, UsedIds};
 use tenfour_types::{ClusterId, HostPort, MetaGroupId};
 use thiserror::Error;
 
-/// Appended to the marker file's text if the source is a surviving replica rather than a backup.
+/// Appended to the text of the marker file, which identifies the restore that built a directory, if
+/// the source is a surviving replica rather than a backup.
 const FROM_REPLICA_MARKER_SUFFIX: &str = " of a replica";
-/// Error text for a location where neither the restored replica nor its staging directory exists. A
-/// mount or unmount can cause this, because the staging directory is inside the replica's directory
-/// if that is a mount point, and next to it otherwise.
+/// Error message for when neither the restored replica nor its staging directory exists. Mounting
+/// or unmounting a disk at the replica's directory can cause this, because the staging directory is
+/// inside that directory if it is a mount point, and next to it otherwise.
 const STAGING_MISSING_MESSAGE: &str = "the restore's staging directory is missing: a disk may have been mounted or unmounted there during the \
      restore. Nothing was installed. Run the command again";
 
@@ -58,7 +59,7 @@ pub struct ReplicaLocation {
 /// Why a restore failed.
 #[derive(Debug, Error)]
 pub enum RestoreError {
-    /// The directory holds data that might still be needed.
+    /// The destination directory holds data that might still be needed.
     #[error("{} already contains a replica of the metadata service; it was not modified", .0.display())]
     Occupied(PathBuf),
     /// Reading the backup failed.
@@ -78,7 +79,7 @@ pub enum RestoreError {
          groups. Restore a backup instead"
     )]
     SurvivorLagging(MetaGroupId),
-    /// An error in the old or new log store.
+    /// An error in the Raft log database of the surviving or the restored replica.
     #[error(transparent)]
     Store(#[from] StoreError),
     #[error(transparent)]
@@ -107,8 +108,8 @@ impl RestoreSource<'_> {
     }
 
     /// Returns the number of metadata groups, not counting group 0. For a surviving replica, this
-    /// is the number at bootstrap; groups created by later splits are read from its copy of group
-    /// 0.
+    /// is the number at bootstrap; groups created by later splits are found later, in its copy of
+    /// group 0.
     fn object_metadata_group_count(&self) -> u16 {
         match self {
             Self::Backup { chain, .. } => {
@@ -124,10 +125,11 @@ pub struct RestoreInput<'a, 's> {
     pub source: RestoreSource<'s>,
     /// The replicas that are not rebuilt, by id. They join when they start with empty directories.
     pub other_replicas: &'a BTreeMap<u64, HostPort>,
-    /// The ids that were in use when the cluster stopped, and that must not be issued again.
+    /// The ids that were in use when the cluster stopped. The restored cluster must not issue them
+    /// again.
     pub used_ids: &'a UsedIds,
-    /// All shards on the disks, in stripe order. With `None`, the restored metadata is not compared
-    /// with the disks.
+    /// All shards on the data disks, ordered by stripe id. With `None`, the restored metadata is
+    /// not compared with the disks.
     pub shards: Option<&'a mut dyn Iterator<Item = StoredShard>>,
     /// Called for each stripe whose restored metadata does not match the shards on the disks.
     pub on_mismatch: &'a mut dyn FnMut(Mismatch),
@@ -237,8 +239,8 @@ pub fn stage_restore(
         .iter()
         .chain(rebuilt_addresses)
         .map(|(id, address)| {
-            // Replicas that are not rebuilt get a new incarnation too, which marks their stores as
-            // lost.
+            // Replicas that are not rebuilt get a new random incarnation too. It matches no
+            // existing database, so they count as having lost their data.
             let replica = Replica {
                 address: address.to_string(),
                 incarnation: rand::random(),
@@ -283,7 +285,8 @@ pub fn stage_restore(
     ))
 }
 
-/// Returns the marker of a restore that was interrupted while installing its complete replicas.
+/// If all replicas were staged but some are not installed yet, returns the text of their common
+/// marker file.
 fn unfinished_marker(
     locations: &BTreeMap<u64, ReplicaLocation>,
 ) -> Result<Option<String>, RestoreError> {
@@ -319,8 +322,8 @@ pub fn is_vacant(dir: &Path) -> Result<bool, RestoreError> {
     ReplicaDir::new(dir).is_vacant()
 }
 
-/// Whether `dir` is vacant, or holds a store in which no group ever started. Such a store is
-/// created if all replicas lose their stores and are then started again. Blocks.
+/// Whether `dir` is missing or empty, or holds a database in which no Raft group ever started. Such
+/// a database is created if all replicas lose their data and are then started again. Blocks.
 pub fn is_uninitialised(dir: &Path) -> Result<bool, RestoreError> {
     let log_dir = dir.join("log");
     let Some(identity) = Identity::read_unchecked(dir).filter(|_| log_dir.join("db").exists())

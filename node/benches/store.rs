@@ -170,7 +170,8 @@ fn bench_reads(
     for read_index in 0..read_count {
         let memory = completion_receiver.recv().unwrap();
         let completion_sender = completion_sender.clone();
-        // Use a stride coprime to every count, so that reads are not in write order.
+        // The stride is coprime to every `append_count`, so no key repeats and the reads are not in
+        // write order.
         let key = keys[(read_index as usize * 7919) % keys.len()];
         store.fetch(
             FetchRange {

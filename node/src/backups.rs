@@ -1,9 +1,10 @@
-//! Deletes the shards of metadata backups, complete or not, that a later backup has made obsolete.
+//! Deletes the shards of obsolete metadata backups: those, complete or not, that are older than the
+//! newest complete backup and are not retained.
 //!
-//! Metadata group 0 decides which backups are retained. A backup that is missing from group 0's
-//! history is kept: it either started after the list was fetched, or predates a restore or
-//! reinitialisation of the metadata. After a restore, only backups started since the restore are
-//! deleted, until an operator confirms the restored state.
+//! Metadata group 0 decides which backups are retained. A backup that group 0 has no record of is
+//! kept: it either started after the list of backups was fetched, or was taken before the metadata
+//! was restored or reinitialised. After a restore, only backups started since the restore can be
+//! deleted, until an operator confirms the restored metadata (`tenfour admin collect resume`).
 
 use crate::OpenDisks;
 use crate::background::BackgroundTask;
@@ -61,8 +62,9 @@ impl BackupRetention {
     }
 }
 
-/// Fetches the backup list from group 0. Below feature level 3, all backups are full and run one at
-/// a time.
+/// Fetches the backup list from metadata group 0. Below feature level 3, falls back to the older
+/// `Backups` query, which suffices because there are no incremental or concurrent backups at those
+/// levels.
 async fn fetch_backup_series(metadata: &Metadata) -> Option<BackupSeries> {
     match metadata.cluster_query(ClusterQuery::BackupSeries).await {
         Ok(ClusterResponse::BackupSeries(series)) => Some(series),
@@ -105,10 +107,10 @@ fn start_removals<M: RecordMemory>(
 
 /// Deletes the disk's shards of obsolete backups, and returns the number deleted.
 ///
-/// `state_mark` identifies the current incarnation of the metadata. If the disk has stored a
-/// different mark, only backups numbered above `last_backup_before_restore` are deleted, or none if
-/// that is `None`. This protects the backups needed to restore lost metadata, because a
-/// reinitialised metadata service numbers its backups from 1 again.
+/// `state_mark` is the random id of the metadata service's current state. Unless the disk has
+/// stored the same id, only backups numbered above `last_backup_before_restore` are deleted, or
+/// none if that is `None`. A reinitialised metadata service numbers its backups from 1 again, so
+/// without this check it could make the backups of the lost metadata look obsolete.
 async fn remove_obsolete_backups<M: RecordMemory>(
     store: &Arc<DiskStore<M>>,
     backups: &BackupSeries,
@@ -197,7 +199,7 @@ mod tests {
             .unwrap_or_else(|(_, error)| panic!("{error}"))
     }
 
-    /// Creates a disk with one shard of each of backups 2 to 5.
+    /// Creates a store on `disk` that holds four shards, one each for backups 2 to 5.
     async fn create_store(disk: FaultyDisk) -> Arc<DiskStore<AlignedBuffer>> {
         let settings = DiskSettings {
             cluster: ClusterId([9; 16]),

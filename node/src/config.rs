@@ -10,10 +10,11 @@ use tenfour_types::{ClusterId, DiskId, NodeId};
 
 /// Default size of a node's staging memory, the buffers through which shards are received and sent.
 pub const STAGING_BYTES_DEFAULT: usize = 256 << 20;
-/// Default size of the memory through which direct reads are sent to clients.
+/// Default size of the memory for direct reads, in which a node sends data straight to a client
+/// instead of through a gateway.
 pub const CLIENT_BYTES_DEFAULT: usize = 256 << 20;
-/// Minimum size of the memory for direct reads, including reads to dynamically connected (DC)
-/// targets.
+/// Minimum size of the memory for direct reads. Also applies to the separate memory for direct
+/// reads over the RDMA dynamically connected (DC) transport.
 pub const CLIENT_BYTES_MIN: usize = 16 << 20;
 /// Maximum number of connections to each listener for direct reads.
 pub const CLIENT_CONNECTIONS_MAX: usize = 2048;
@@ -26,9 +27,10 @@ pub const REPAIR_BYTES_MIN: usize = 32 << 20;
 pub const REPAIR_BYTES_DEFAULT: usize = 0;
 /// Upper limit of the automatically sized repair memory.
 const REPAIR_BYTES_AUTO_MAX: usize = 512 << 20;
-/// Default read rate of repair; 0 means that repair uses the spare bandwidth of disks and links.
+/// Default read rate limit of repair. 0 means no fixed limit: repair uses whatever disk and network
+/// bandwidth is spare.
 pub const REPAIR_BYTES_PER_SECOND_DEFAULT: u64 = 0;
-/// Default read rate for rebalancing, which moves shards that are not lost.
+/// Default read rate limit of rebalancing, which moves intact shards between disks.
 pub const REBALANCE_BYTES_PER_SECOND_DEFAULT: u64 = 128 << 20;
 
 /// Resource limits of repair.
@@ -37,11 +39,11 @@ pub struct RepairConfig {
     /// Registered memory used during repair: at least [`REPAIR_BYTES_MIN`]. The value 0 selects
     /// [`REPAIR_BYTES_MIN`] per disk, up to a fixed limit.
     pub memory_bytes: usize,
-    /// Maximum rate at which repair reads from other nodes; 0 means that repair uses the spare
-    /// bandwidth of disks and links.
+    /// Maximum rate at which repair reads from other nodes. 0 means no fixed limit: repair uses
+    /// whatever disk and network bandwidth is spare.
     pub bytes_per_second: u64,
-    /// Maximum read rate for rebalancing (moving shards that are not lost), unless an operator sets
-    /// a cluster-wide rate.
+    /// Maximum read rate of rebalancing, which moves intact shards between disks. A cluster-wide
+    /// rate set by an operator overrides it.
     pub rebalance_bytes_per_second: u64,
 }
 
@@ -78,7 +80,8 @@ pub const GC_PAUSE_DEFAULT: Duration = Duration::from_secs(5);
 /// Resource limits of garbage collection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct GcConfig {
-    /// Copies checked against the metadata per second, over all disks; 0 for unlimited.
+    /// Maximum number of shard copies checked against the metadata per second, summed over all
+    /// disks; 0 for unlimited.
     pub copies_per_second: u64,
     /// Maximum compaction rate per disk; 0 for unlimited. Does not apply while the disk is nearly
     /// full.
@@ -132,26 +135,28 @@ pub struct NodeConfig {
     /// The key with which peers authenticate.
     pub cluster_key: ClusterKey,
     pub node: NodeId,
-    /// The endpoints on which the shard service listens, in order of preference. Connections of all
-    /// providers share the registered memory.
+    /// The endpoints on which the shard service listens, in order of preference. All connections
+    /// share the same registered memory, whichever transport (shm, TCP or verbs) they use.
     pub fabric: Vec<ListenEndpoint>,
     pub disks: Vec<DiskConfig>,
     /// The newest known cluster map, which is applied before the first peer is served.
     /// [`crate::Node::set_map`] supplies later maps.
     pub map: Arc<ClusterMap>,
-    /// Registered memory: three quarters for staging slots, the rest for reads.
+    /// Size of the registered memory for shard transfers: three quarters for staging slots (the
+    /// buffers into which peers write shards), and the rest for reads.
     pub staging_bytes: usize,
     /// Number of staging slots per peer. When staging memory runs short, newly connected peers get
     /// fewer, but at least one.
     pub slots_per_peer: u16,
     /// The endpoints at which external clients connect to receive direct reads; none by default.
     pub client_listen: Vec<ListenEndpoint>,
-    /// Registered memory for direct reads. With an `shm` endpoint, half is reserved for per-client
-    /// pools.
+    /// Size of the registered memory for direct reads. If `client_listen` has an `shm` endpoint,
+    /// half of it is divided into private pools for the `shm` clients.
     pub client_bytes: usize,
-    /// Registered memory for direct reads to dynamically connected (DC) targets; 0 disables them.
+    /// Size of the registered memory for direct reads over the RDMA dynamically connected (DC)
+    /// transport; 0 disables that transport.
     pub client_dc_bytes: usize,
-    /// Segment size of new disks.
+    /// Size of the segment files on newly initialised disks.
     pub segment_bytes: u32,
     /// How long a known disk may be missing after startup before it is marked lost. Defaults to the
     /// timeout after which an unresponsive node is marked out.
@@ -162,7 +167,7 @@ pub struct NodeConfig {
     /// Serve only metadata backups, for a restore while the metadata service is down
     /// ([`crate::offline_recovery`]).
     pub backups_only: bool,
-    /// Timeouts and other settings of the fabric.
+    /// Timeouts and other settings of the RDMA, TCP and shared-memory transports.
     pub tunables: Tunables,
     pub repair: RepairConfig,
     pub gc: GcConfig,
@@ -177,9 +182,9 @@ pub struct DiskConfig {
     pub dir: PathBuf,
     /// Maximum total size of the disk's segments.
     pub capacity_bytes: u64,
-    /// Whether an empty directory may be initialised as this disk. Set only if the id has never
-    /// been used. Otherwise an empty directory is rejected, since it could be a wiped or unmounted
-    /// disk. A directory that already holds this disk id is always opened.
+    /// Whether an empty directory may be initialised as this disk. Set this only if the disk id has
+    /// never been used. When it is false, an empty directory is rejected, since it could be a wiped
+    /// or unmounted disk. A directory that already holds this disk id is opened either way.
     pub may_create: bool,
 }
 

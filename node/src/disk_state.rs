@@ -1,13 +1,12 @@
-//! Why a configured disk is not in service. The disk opener records the reason, and the shard
-//! service uses it when it responds to requests for the disk.
+//! Why a configured disk is not in service. `DiskOpener` records the reason, and the shard service
+//! uses it to choose the error for requests to that disk.
 
 use crate::store::Progress;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tenfour_types::DiskId;
 
-/// The state of a configured disk that is not open. The reason strings do not include the disk's
-/// name.
+/// The state of a configured disk that is not open. The error messages in it do not name the disk.
 #[derive(Clone, Debug)]
 pub(crate) enum DiskOpenState {
     /// Opening is in progress.
@@ -16,8 +15,8 @@ pub(crate) enum DiskOpenState {
     Hung,
     /// Opening failed. The disk may not be mounted yet, or may need an operator's attention.
     OpenFailed(String),
-    /// The directory holds a different disk, of this node or another. Holds the id of the disk that
-    /// was found, and the error message.
+    /// The directory holds a disk other than the configured one, belonging to this node or to
+    /// another. The fields are the id of the disk that was found, and the error message.
     Misplaced(DiskId, String),
 }
 

@@ -1,8 +1,9 @@
 //! Opens a node's disks independently of each other. Each disk is served as soon as it opens,
 //! without waiting for the others. The node also waits for missing disks to appear.
 //!
-//! Opening takes seconds, or many minutes if all segment headers must be read. A disk that does not
-//! respond is marked as lost only after a long timeout, and the other disks are not affected.
+//! Opening takes seconds, or many minutes if all segment headers must be read. A disk that stops
+//! responding meanwhile is marked as lost only after `hung_disk_timeout`, and does not affect the
+//! other disks.
 //!
 //! Invariant: a disk that appears within `missing_disk_timeout` is never reported as lost. This
 //! matters because a lost disk is never trusted again.
@@ -27,8 +28,8 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-/// How long to retry a locked disk at `FAST_RETRY_INTERVAL`. The node's previous process may not
-/// have released the lock yet.
+/// How long to keep retrying at `FAST_RETRY_INTERVAL` when another process holds a disk's lock.
+/// After a restart, the node's previous process may not have released it yet.
 const IN_USE_TIMEOUT: Duration = Duration::from_secs(5);
 const FAST_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Retry interval once `IN_USE_TIMEOUT` has passed. A disk can stay locked for a long time, because
@@ -36,17 +37,18 @@ const FAST_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const SLOW_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Once the first disk is open, the node waits this long for the others before it starts serving.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(5);
-/// If no disk is open after this long, the node starts without one. If every disk fails before
-/// then, startup fails at once.
+/// If no disk is open after this long, the node starts anyway and keeps opening them. If every disk
+/// fails to open before then, startup fails immediately.
 pub(crate) const FIRST_DISK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long to wait for the other disks to open before a disk is marked lost. The supposedly lost
 /// disk may turn out to be mounted in another disk's directory.
 const MISPLACED_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
-/// If more segments than this are missing from the index, they are replayed in the background while
-/// the disk is served. A crash alone never leaves this many segments unindexed.
+/// Maximum number of segments that are replayed into the shard index before the disk is served. If
+/// more are missing from the index, they are replayed in the background while the disk is served. A
+/// crash alone never leaves that many unindexed.
 const FOREGROUND_REPLAY_SEGMENTS_MAX: usize = 64;
-/// Maximum length of the text in a heartbeat that says why a disk is offline.
+/// Maximum length of the reason that a heartbeat reports for an offline disk.
 const REASON_CHARS_MAX: usize = 300;
 
 type OpenFn = dyn Fn(&DiskConfig, &Progress) -> Result<DiskStore<Buffer>, OpenError> + Send + Sync;
@@ -212,7 +214,8 @@ impl DiskOpener {
 }
 
 impl OpenerState {
-    /// Returns the error to report if no disk is open.
+    /// Returns the error to report for a failed startup, or `None` if a disk is open. Prefers the
+    /// first configured disk whose error is not merely that it is missing.
     fn startup_error(&self) -> Option<StartError> {
         if !self.node_state.open_disks().is_empty() {
             return None;
@@ -342,9 +345,9 @@ impl OpenerState {
         }
     }
 
-    /// Opens a disk on its own thread, with no time limit while opening makes progress. A disk that
-    /// hangs is marked as lost. It is still served if it opens later, since it may hold the last
-    /// good copy of a shard.
+    /// Opens a disk on its own thread, with no time limit while opening makes progress. If it makes
+    /// none for `hung_disk_timeout`, the disk is marked as lost. Such a disk is still served if it
+    /// opens later, since it may hold the last good copy of a shard.
     async fn open_in_thread(
         self: &Arc<Self>,
         disk_config: &DiskConfig,
@@ -369,9 +372,9 @@ impl OpenerState {
             .name(format!("open-{}", disk_config.id))
             .spawn(open_fn)
             .map_err(|error| into_start_error(error.into()))?;
-        // On a retry after a transient error, keep reporting the disk as out of service, rather
-        // than as opening, until opening makes progress. Otherwise each retry would reset the
-        // alert.
+        // On a retry after a transient error, keep the `OpenFailed` state until opening makes
+        // progress or `SLOW_RETRY_INTERVAL` passes. Switching to `Opening` at once would clear the
+        // offline-disk alert on every retry.
         let deadline = Instant::now()
             + if is_retry {
                 SLOW_RETRY_INTERVAL.scaled()

@@ -14,8 +14,9 @@
 //!
 //! `offline_recovery` reads disks without the metadata service.
 //!
-//! The crate knows nothing of buckets, users or S3. The caller registers the node and sends its
-//! heartbeats, using [`Node::disk_statuses`], [`Node::watch_poisoned_disks`] and [`Node::set_map`].
+//! This crate knows nothing of buckets, users or S3. The caller must register the node with the
+//! metadata service and send its heartbeats, using [`Node::disk_statuses`],
+//! [`Node::watch_poisoned_disks`] and [`Node::set_map`].
 
 mod background;
 mod backups;
@@ -141,9 +142,9 @@ impl Node {
         }
     }
 
-    /// Returns the disks that failed to open, with the reasons. Disks whose shards are lost also
-    /// appear in [`Node::watch_poisoned_disks`]. The other disks need to be mounted, or need a
-    /// corrected configuration and a restart.
+    /// Returns the disks that failed to open, with the reasons. Those that are marked as lost also
+    /// appear in [`Node::watch_poisoned_disks`]. The rest need to be mounted, or need a corrected
+    /// configuration and a restart.
     pub fn unopened_disks(&self) -> Vec<(DiskId, String)> {
         let failed_disks = self
             .offline_disks()
@@ -177,8 +178,8 @@ impl Node {
         disks::offline_disks(&self.config, &self.state)
     }
 
-    /// Returns true if no disk is served yet but some are still opening. Until one opens, the node
-    /// cannot serve any request.
+    /// Returns true if no disk is being served yet, but at least one is still opening. Until a disk
+    /// opens, the node cannot serve any request.
     pub fn is_opening(&self) -> bool {
         let is_any_served = self
             .state
@@ -188,7 +189,8 @@ impl Node {
         !is_any_served && self.offline_disks().iter().any(|disk| disk.is_opening)
     }
 
-    /// Resolves if, after startup, none of the disks can be opened.
+    /// Resolves if the node started with no disk open, and all disks then failed to open. Otherwise
+    /// never resolves.
     pub async fn all_disks_failed(&self) -> StartError {
         self.disk_opener.wait_until_all_failed().await
     }
@@ -204,14 +206,15 @@ impl Node {
         self.poisoned_disks.clone()
     }
 
-    /// Applies a newer cluster map; older maps are ignored. From then on, disks that the map marks
-    /// out stop serving. A request based on an older map is rejected if the map change affects it
-    /// (see `service::epoch_check`).
+    /// Applies a newer cluster map; older maps are ignored. From then on, disks whose state in the
+    /// map is `out` are not served. A request that was made with an older map is rejected if the
+    /// changes since that map affect it (see `service::epoch_check`).
     pub fn set_map(&self, map: &Arc<ClusterMap>) {
         self.state.epoch_check.set_map(map);
     }
 
-    /// Sets the cluster feature level, which allows that level's storage formats from now on.
+    /// Passes the cluster feature level to the open disks, which may then write that level's
+    /// on-disk formats.
     pub fn set_feature_level(&self, feature_level: Level) {
         self.state
             .open_disks()
@@ -220,8 +223,8 @@ impl Node {
     }
 
     /// Detects a reinitialized metadata service: returns a disk that has served this cluster before
-    /// but is unknown to the service. If there is such a disk, the node must not join that service
-    /// or keep running with it.
+    /// but is missing from the service's cluster map. If there is such a disk, the node must not
+    /// register with that service, and must stop if it is already running.
     pub async fn find_disk_unknown_to_metadata(
         &self,
         metadata: &Metadata,
@@ -322,8 +325,8 @@ impl StartError {
     }
 
     /// Returns whether the error reports a missing disk. [`Node::start`] returns such an error only
-    /// if all disks are missing, for example because they are not mounted yet.
-    /// [`wait_for_any_disk`] waits for them.
+    /// if all disks are missing, for example because they are not mounted yet. The caller can then
+    /// wait with [`wait_for_any_disk`], and retry.
     pub fn is_missing(&self) -> bool {
         matches!(
             self,

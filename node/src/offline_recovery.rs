@@ -1,9 +1,10 @@
 //! Reads a cluster's disks without the metadata service, mainly to recover metadata backups.
 //!
-//! Disks are read directly from their directories while no node runs, or through nodes that are
-//! waiting for metadata. Shards are read from whichever disk holds them, and up to four shards of a
-//! stripe may be missing. This module writes no records, and verifies everything that it reads:
-//! shards by their digests, backup chunks with the cluster key.
+//! A disk is read either directly from its directory, if its node is stopped, or through its node,
+//! if that node is waiting for the metadata service. Shards are read from whichever disk holds
+//! them, and up to four shards of a stripe may be missing. This module writes no shard records, and
+//! verifies everything that it reads: shards by their digests, and backup chunks with the cluster
+//! key.
 
 mod discovery;
 mod nodes;
@@ -31,7 +32,7 @@ use tenfour_types::{
 };
 use thiserror::Error;
 
-/// Page size for long listings of copies.
+/// Page size when listing all shard copies of a disk.
 const BATCH_COPIES: usize = 4096;
 
 /// Why a local or remote disk cannot be read.
@@ -93,7 +94,7 @@ pub enum RecoveryError {
 /// A metadata backup that was found on the disks.
 #[derive(Debug)]
 pub struct FoundBackup {
-    /// The newest backup has the highest number.
+    /// The backup's sequence number; the newest backup has the highest.
     pub number: u64,
     /// The backup, if it is complete. Restoring an incremental backup also requires the backups
     /// that it is based on.
@@ -195,9 +196,9 @@ impl RecoveryDisks {
         }
     }
 
-    /// Returns the shape of a backup's stripes, which is encoded in the stripe id of each chunk.
-    /// The shape is never inferred from the surviving shards, because a stripe with lost shards
-    /// would look like a shortened stripe.
+    /// Returns the shape (number of data shards) of a backup's stripes, which is encoded in each
+    /// chunk's stripe id. The shape cannot be inferred from the surviving shards, because a stripe
+    /// that has lost shards looks like one that was written with fewer data shards.
     fn backup_shape(&self, number: u64) -> Shape {
         let first_chunks = self
             .sources
@@ -234,8 +235,9 @@ impl RecoveryDisks {
         for source in &self.sources {
             used_ids.disks.push(source.id());
             let mut next_start_stripe = Some(StripeId::from_bytes([0; StripeId::BYTES]));
-            // Read only the first stripe of each lease and of each backup, since each may have
-            // millions of stripes.
+            // Stripe ids are sorted by lease, and a backup uses its number as the lease id. Read
+            // one stripe per lease and skip to the next lease, since each may have millions of
+            // stripes.
             while let Some(start_stripe) = next_start_stripe.take()
                 && let Some(StoredCopy {
                     key: ShardKey { stripe, .. },
@@ -330,8 +332,9 @@ impl RecoveryDisks {
     }
 }
 
-/// Iterates over a disk's copies, starting at `start_stripe` and fetching `batch_size` copies at a
-/// time. An index error is logged and ends the iteration. The iterator blocks.
+/// Iterates over a disk's shard copies, starting at `start_stripe` and fetching `batch_size` copies
+/// at a time. If a page cannot be fetched, the error is logged and the iteration ends. Calls to
+/// `next` block.
 fn copies_from(
     source: &dyn RecoverySource,
     start_stripe: StripeId,
@@ -365,7 +368,7 @@ fn copies_from(
     })
 }
 
-/// Iterates over a disk's object shards, in stripe order.
+/// Iterates over a disk's shards, excluding those of metadata backups, in stripe order.
 fn object_shards(source: &dyn RecoverySource) -> impl Iterator<Item = StoredShard> + '_ {
     let (_, disk_id) = source.id();
     let copies = copies_from(
@@ -423,7 +426,7 @@ fn decode_data(shards: &[Option<Vec<u8>>; TOTAL_SHARDS], shape: Shape) -> Option
 struct SnapshotReader {
     disks: Arc<RecoveryDisks>,
     backup_number: u64,
-    /// Looked up by the first read, which may block.
+    /// `None` until the first `read`, because looking up the shape blocks on disk or network I/O.
     shape: Option<Shape>,
     chunks: Range<u64>,
     current_chunk: io::Cursor<Vec<u8>>,

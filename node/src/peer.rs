@@ -1,8 +1,8 @@
 //! A connection for fetching shards from another node. The other node writes each shard, with an
 //! RDMA WRITE, into memory granted for that request.
 //!
-//! Invariants: no data is read before its grant is sealed (revoked, so that the peer can no longer
-//! write), and a connection is not reused after a request has timed out.
+//! Invariants: received data is never read before its grant is sealed (revoked, so that the peer
+//! can no longer write), and a connection is not reused after a request on it has timed out.
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -19,11 +19,13 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-/// Timeout for connecting. The same timeout then applies to the other node's first message.
+/// Timeout for establishing the connection, and separately for receiving the other node's first
+/// message.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout for requests that need only disk I/O. On expiry, the connection is abandoned.
+/// Timeout for requests that the other node serves from its own disks, without contacting further
+/// nodes. On expiry, the connection is abandoned.
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Lifetime of a grant.
+/// How long the other node may write into the buffer that was granted for a fetch.
 const GRANT_TTL: Duration = Duration::from_secs(120);
 
 /// Why a request failed.
@@ -65,7 +67,8 @@ struct PendingRequests {
 }
 
 impl Peer {
-    /// Connects to the node that `hello` names.
+    /// Connects to `endpoint`, and checks that the node there has the cluster id and node id given
+    /// in `hello`. `Hello::to_any_node` accepts any node id.
     pub(crate) async fn connect(
         domain: &Domain,
         endpoint: &Endpoint,
@@ -113,8 +116,9 @@ impl Peer {
         self.pending_requests.lock().response_senders.is_some()
     }
 
-    /// Fetches a shard's whole payload into `range` of `buffer`. `make_request` builds the request
-    /// from its id and the destination.
+    /// Fetches a shard's whole payload into `range` of `buffer`, and returns the buffer with the
+    /// shard's checksum table. `make_request` builds the request from the request id and the remote
+    /// address of `range`.
     pub(crate) async fn fetch(
         &self,
         buffer: Buffer,
@@ -138,8 +142,8 @@ impl Peer {
         }
     }
 
-    /// Sends the request that `make_request` builds from its id, and waits for the response. A
-    /// timeout abandons the connection.
+    /// Sends a request, and waits for the response. `make_request` builds the request from its
+    /// newly assigned id. After a timeout, all pending and future requests on this connection fail.
     pub(crate) async fn request(
         &self,
         response_timeout: Duration,

@@ -1,4 +1,4 @@
-//! Paces background work at a steady rate of bytes (or copies) per second.
+//! Limits background work to a steady rate. The caller chooses the unit: bytes or shard copies.
 
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,4 +1,5 @@
-//! Pages through the stripe rows that concern this node, across all metadata groups.
+//! Pages through the rows of the stripe table that this node needs, such as those with a shard on
+//! one of its disks, across all metadata groups.
 
 use tenfour_metadata_client::api::index::{StripePage, StripeSelector};
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
@@ -7,8 +8,8 @@ use tenfour_types::{Level, MetaGroupId, StripeId, StripeRow};
 
 /// Rows per page.
 const ROWS_PER_PAGE: u32 = 512;
-/// A query by selector is always considered cheap if it selects at most this many placement groups,
-/// even if that is most of the cluster's groups.
+/// With up to this many placement groups selected, a query by selector is always preferred to a
+/// full scan, even if they are most of the cluster's placement groups.
 const CHEAP_SELECTION_GROUPS_MAX: usize = 256;
 
 /// Failure to fetch stripe rows.
@@ -48,9 +49,10 @@ pub(crate) async fn fetch_row(
     Ok(None)
 }
 
-/// Returns whether a full scan is cheaper for the metadata service than a query by selector. For
-/// each page, a query by selector reads from every selected placement group. If many groups are
-/// selected, the query discards thousands of entries per page.
+/// Returns whether a full scan is cheaper for the metadata service than a query by selector. To
+/// build each page, a query by selector reads index entries from every selected placement group,
+/// and keeps only the lowest stripe ids. With many groups selected, it discards thousands of
+/// entries per page.
 fn prefers_full_scan(selectors: &[StripeSelector], placement_group_count: usize) -> bool {
     let selected_group_count = selectors
         .iter()
@@ -65,12 +67,12 @@ fn prefers_full_scan(selectors: &[StripeSelector], placement_group_count: usize)
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ScanFallback {
     All,
-    /// Rows with overrides.
+    /// Only stripes with overrides, that is, with a shard stored outside its assigned disk.
     WithOverrides,
 }
 
-/// Scans the rows that match some selectors, in id order. Each page is a separate linearizable
-/// read.
+/// Scans the stripe rows that match any of the selectors, one metadata group at a time and in id
+/// order within each. Each page is a separate linearizable read.
 pub(crate) struct RowScan {
     metadata: Metadata,
     selectors: Vec<StripeSelector>,
@@ -123,7 +125,7 @@ impl RowScan {
     }
 
     /// Returns the metadata group to scan next. At the end of the scan, starts over if a group was
-    /// split in the meantime, since rows may have been missed in both halves.
+    /// split in the meantime: a row that moved to the new group may have been missed.
     fn next_group(&mut self) -> Option<MetaGroupId> {
         if self.remaining_meta_groups.is_empty() && !self.selectors.is_empty() {
             let current_groups = self.metadata.index_groups();
@@ -250,8 +252,8 @@ mod tests {
         }
     }
 
-    /// Puts a single-stripe object into each placement group. In even-numbered groups, an override
-    /// places shard 3 on disk 77.
+    /// Puts a single-stripe object into each placement group. In even-numbered groups, the stripe
+    /// has an override that places shard 3 on disk 77.
     async fn put_object_per_group(metadata: &Metadata, group_count: u32) {
         let name = BucketName::new("bucket").unwrap();
         let create_bucket = ClusterCommand::CreateBucket {
@@ -366,7 +368,8 @@ mod tests {
             (0..40).step_by(2).collect::<Vec<_>>()
         );
         assert_eq!(scanned_groups(&[]).await, []);
-        // The map has no placement groups yet, so any selection counts as a large share of them.
+        // This cluster's map has no placement groups, so only `CHEAP_SELECTION_GROUPS_MAX` decides
+        // when the scan falls back to reading all rows.
         let selectors_from_group_7 = |count: u32| {
             (7..7 + count)
                 .map(PlacementGroupId)

@@ -16,10 +16,10 @@ use tokio::time::sleep;
 
 /// Interval between checks for a changed topology. A check reads only the metadata client's caches.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Pause after a failed write.
+/// Delay before a failed write of the topology file is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// Records the cluster topology until dropped.
+/// A background task that keeps the topology file on each disk up to date. Stops when dropped.
 pub struct TopologyRecorder {
     _task: BackgroundTask,
 }

@@ -82,9 +82,9 @@ pub fn free_capacity_by_disk(free_bytes: &[Vec<u64>], shape: Shape) -> FreeCapac
     }
 }
 
-/// Given the free bytes of each failure domain (node or disk), returns how many bytes fit.
-/// `full_tolerance_bytes` is the amount that fits while stripes tolerate `max_tolerance` failures,
-/// and `shard_bytes` the amount while they tolerate at least `min_tolerance`.
+/// Returns the usable capacity, given the free bytes of each failure domain (node or disk). In the
+/// result, `full_tolerance_bytes` is what fits while stripes tolerate `max_tolerance` failures, and
+/// `shard_bytes` is what fits while they tolerate at least `min_tolerance`.
 fn capacity_for_tolerances(
     free_bytes: &[u64],
     shape: Shape,
@@ -103,9 +103,9 @@ fn capacity_for_tolerances(
         if tolerance_with_even_spread(remaining.len(), shape) >= max_tolerance {
             free_capacity.full_tolerance_bytes = free_capacity.shard_bytes;
         }
-        // Drop the last domain, which is now full. If there were at least as many domains as
-        // shards, `fill_with_stripes` continued until fewer domains than shards had space, so drop all the full
-        // ones.
+        // Remove the failure domains that are now full. With fewer domains than shards, that is the
+        // last one. Otherwise `fill_with_stripes` ran until fewer domains than shards had space, so
+        // keep one domain fewer than there are shards.
         remaining.truncate((remaining.len() - 1).min(shape.total_shards() - 1));
     }
     free_capacity
@@ -120,9 +120,10 @@ fn shards_per_node(node_count: usize, shape: Shape) -> (u64, u64) {
     )
 }
 
-/// Stores as many evenly spread stripes as fit, and returns the bytes used. Each stripe spans all
-/// nodes, or one node per shard if there are more nodes than shards. `remaining` holds each node's
-/// free bytes. It must be sorted in descending order, and is sorted again on return.
+/// Simulates writing as many evenly spread stripes as fit, and returns the bytes used. Each stripe
+/// spans all nodes, or one node per shard if there are more nodes than shards. `remaining` holds
+/// each node's free bytes, and is reduced by the bytes used. It must be sorted in descending order,
+/// and is sorted again on return.
 fn fill_with_stripes(remaining: &mut [u64], shape: Shape) -> u64 {
     let (base_shards, nodes_with_extra) = shards_per_node(remaining.len(), shape);
     let (max_free_bytes, min_free_bytes) = (
@@ -132,9 +133,9 @@ fn fill_with_stripes(remaining: &mut [u64], shape: Shape) -> u64 {
     let total_free_bytes = remaining
         .iter()
         .fold(0, |sum: u64, free_bytes| sum.saturating_add(*free_bytes));
-    // Every node stores `base_shards` shards of each stripe, and may store one extra. This closure
-    // returns the bytes that a node can store as extra shards while keeping `water_level` bytes
-    // free.
+    // Every node stores `base_shards` shards of each stripe, and may store one extra.
+    // `bytes_per_shard` is the size of one shard summed over all stripes. This closure returns the
+    // bytes that a node can store as extra shards while keeping `water_level` bytes free.
     let extra_shard_bytes = |free_bytes: u64, bytes_per_shard: u64, water_level: u64| {
         u128::from(
             free_bytes
@@ -239,7 +240,8 @@ mod tests {
             free_capacity(&free_per_node(13, 3)).full_tolerance_bytes,
             13 * 640 / 11 * 14
         );
-        // Small clusters have a lower minimum tolerance.
+        // Three nodes already tolerate no node failure, so the minimum tolerance does not stop
+        // writes.
         assert_eq!(free_capacity(&[100; 3]).shard_bytes, 21 * 14);
         assert_eq!(
             (free_capacity(&[]), free_capacity(&[140]).shard_bytes),

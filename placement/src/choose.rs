@@ -45,9 +45,9 @@ impl ClusterMap {
         best_group.map(|(_, group)| group)
     }
 
-    /// For a stripe placed on `disks`, returns the excess shards of nodes that hold more than an
-    /// even share. Moving those shards elsewhere spreads the stripe as evenly as possible over the
-    /// nodes with free space. Such shards exist while slots are still moving to new nodes.
+    /// For a stripe placed on `disks`, returns the shards that exceed their node's even share.
+    /// Moving those shards elsewhere spreads the stripe as evenly as possible over the nodes with
+    /// free space. Such shards exist while placement group slots are still moving to new nodes.
     pub fn overcrowded_shards(
         &self,
         disks: &[DiskId; TOTAL_SHARDS],
@@ -88,11 +88,12 @@ impl ClusterMap {
     /// Chooses a substitute disk for each shard in `absent_shards`, given that the stripe's other
     /// shards are on `other_disks`. Each shard goes to the available disk that spreads the stripe
     /// most evenly: over nodes first, then racks, then disks. Ties are broken at random, in
-    /// proportion to the disk's weight times its `free_fraction`.
+    /// proportion to the disk's weight times its `free_fraction`, which is a relative measure of
+    /// its free space.
     ///
     /// A disk for which `free_fraction` returns 0 is never chosen. Returns `None` if no disk is
-    /// available. `other_disks` may include disks that only possibly hold a shard. Their nodes are
-    /// also avoided if possible.
+    /// available. `other_disks` may also include disks on which a shard may or may not have been
+    /// stored, so that their nodes are avoided too.
     pub fn substitutes(
         &self,
         other_disks: &[DiskId],

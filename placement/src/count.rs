@@ -4,8 +4,8 @@ use tenfour_types::Level;
 use tenfour_types::level::MANY_PLACEMENT_GROUPS_LEVEL;
 use tenfour_types::limits::TOTAL_SHARDS;
 
-/// Minimum slots per disk, so that a disk's share of the data can be adjusted in steps of one
-/// percent.
+/// Minimum number of placement group slots per disk, so that a disk's share of the data can be
+/// adjusted in steps of one percent.
 const SLOTS_PER_DISK_MIN: usize = 100;
 const GROUPS_MIN: usize = 64;
 const DEFAULT_GROUPS_MAX: usize = 8192;
@@ -13,8 +13,8 @@ const DEFAULT_GROUPS_MAX: usize = 8192;
 const LEGACY_GROUPS_MAX: usize = 16_384;
 /// Maximum number of placement groups at feature level [`MANY_PLACEMENT_GROUPS_LEVEL`] or later.
 const EXTENDED_GROUPS_MAX: usize = 131_072;
-/// Counts above the legacy maximum are rounded up to a multiple of this number. Rounding to a power
-/// of two would needlessly enlarge the map, which every process keeps in memory.
+/// Group counts above `LEGACY_GROUPS_MAX` are rounded up to a multiple of this number. Rounding to
+/// a power of two would needlessly enlarge the cluster map, which every process keeps in memory.
 const EXTENDED_GROUPS_STEP: usize = 1024;
 
 /// Returns the default number of placement groups for a new cluster: a power of two from 64 to
@@ -23,13 +23,12 @@ pub fn default_group_count(disk_count: usize) -> usize {
     recommended_group_count(disk_count, Level::FIRST).min(DEFAULT_GROUPS_MAX)
 }
 
-/// Like `default_group_count`, but allows up to [`group_count_max`] groups. Callers must pass the
-/// result as an explicit group count. It cannot become the default, because replicas of all
-/// releases must compute the same default.
+/// Like `default_group_count`, but allows up to [`group_count_max`] groups. Callers must send the
+/// result to the metadata service as an explicit group count. The default cannot be changed to this
+/// value, because metadata replicas of all releases must compute the same default.
 ///
-/// The number of disks that share the rebuild of a lost disk equals that disk's slot count. If the
-/// group count stayed fixed, adding nodes would leave fewer slots per disk and make rebuilds
-/// slower.
+/// A lost disk is rebuilt by as many disks as it had placement group slots. If the group count
+/// stayed fixed, adding nodes would leave fewer slots per disk and make rebuilds slower.
 pub fn recommended_group_count(disk_count: usize, feature_level: Level) -> usize {
     let count = disk_count
         .saturating_mul(SLOTS_PER_DISK_MIN)

@@ -23,13 +23,13 @@ pub struct MapDelta {
     disks: BTreeMap<DiskId, Option<Disk>>,
     /// Number of placement groups in the later map.
     group_count: u32,
-    /// Slots that are new or changed, in order.
+    /// Placement group slots that are new or changed, ordered by group and shard index.
     slots: Vec<ChangedSlot>,
     /// Checksum of the later map.
     checksum: u64,
 }
 
-/// A slot's value in the later map.
+/// The new value of one placement group slot.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct ChangedSlot {
     group: PlacementGroupId,

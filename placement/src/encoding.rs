@@ -1,9 +1,9 @@
-//! Serialization of the cluster map. Stored rows and responses embed the map at every feature
-//! level.
+//! Serialization of the cluster map. The map is embedded in stored metadata and in responses, so
+//! the encoding must stay compatible with every feature level.
 //!
-//! Feature levels 1 to 3 encode four values: the epoch, the nodes, the disks and the groups. If
-//! `node_losses` is not 0, the encoding starts with [`EXTENDED_FORMAT_MARKER`] and `node_losses`,
-//! followed by those four values.
+//! The short encoding of feature levels 1 to 3 has four values: the epoch, the nodes, the disks and
+//! the groups. If `node_losses` is not 0, the extended encoding is used: [`EXTENDED_FORMAT_MARKER`]
+//! and `node_losses`, followed by those four values.
 
 use crate::map::ClusterMap;
 use serde::de::{Error, SeqAccess, Visitor};
@@ -12,7 +12,7 @@ use std::fmt;
 use tenfour_types::Epoch;
 
 /// Marks the extended encoding, in the position where the short encoding has the epoch. No cluster
-/// reaches this epoch. This value is *stored* on disk, so it must not change.
+/// reaches this epoch. The value is stored on disk, so it must not change.
 const EXTENDED_FORMAT_MARKER: Epoch = Epoch(u64::MAX);
 /// Number of values in the extended encoding.
 const EXTENDED_VALUE_COUNT: usize = 6;
@@ -44,7 +44,8 @@ impl Serialize for ClusterMap {
 
 impl<'de> Deserialize<'de> for ClusterMap {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        // postcard stores no length for a tuple, so the visitor may read fewer values.
+        // postcard stores no length for a tuple, so the visitor can stop after the four values of
+        // the short encoding.
         deserializer.deserialize_tuple(EXTENDED_VALUE_COUNT, MapVisitor)
     }
 }

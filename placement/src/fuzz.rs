@@ -9,8 +9,8 @@ use tenfour_types::{
     Digest, LeaseId, MetaGroupId, Override, PlacementGroupId, ShardIndex, StripeId, StripeRow, Wire,
 };
 
-/// Maps with more groups or disks than these limits are not replanned, because replanning them
-/// would be too slow for millions of runs.
+/// Maps with more groups or disks than these limits skip the rebalancing check, which would be too
+/// slow for millions of fuzz runs.
 const REPLAN_GROUPS_MAX: usize = 8;
 const REPLAN_DISKS_MAX: usize = 32;
 

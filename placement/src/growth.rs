@@ -1,5 +1,5 @@
-//! Gradual rebalancing after changes that lose no data. Slots move a few at a time, so that repair
-//! traffic never floods the cluster.
+//! Gradual rebalancing after changes that lose no data. Placement group slots move a few at a time,
+//! so that repair traffic never floods the cluster.
 //!
 //! The slots of lost disks are reassigned immediately ([`crate::refill`]). For all other changes
 //! (new or draining disks, new weights or racks), [`rebalance`] computes the final placement, and
@@ -12,9 +12,10 @@
 //!
 //! Invariants:
 //!
-//! - The slots of one placement group move together, so that the group is never spread over fewer
-//!   failure domains during the change than before or after it.
-//! - A slot does not move again until it is repaired, so that no data is copied twice.
+//! - All moves of one placement group start together, so that during the change the group is never
+//!   spread over fewer failure domains than before or after it.
+//! - A slot does not move again until repair has copied its shards, so that no data is copied
+//!   twice.
 //! - Nothing moves to a node that is down.
 
 use crate::map::{ClusterMap, DiskState, NodeState, PlacementGroup, Slot};
@@ -28,9 +29,10 @@ use tenfour_types::{DiskId, NodeId};
 
 /// Lower bound on the default limit of concurrent slot moves.
 const CONCURRENT_MOVES_MIN: usize = 256;
-/// By default, at most 1/N of all slots may be moving at once, where N is this number.
+/// By default, the number of slots that may be moving at once is the total number of slots divided
+/// by this.
 const CONCURRENT_MOVES_DIVISOR: usize = 32;
-/// `extra_moves` returns about 1/N as many moves as the concurrency limit, where N is this number.
+/// `extra_moves` returns about as many moves as the concurrency limit divided by this.
 const EXTRA_MOVES_DIVISOR: usize = 8;
 
 /// The moves still needed to balance the map.
@@ -108,8 +110,9 @@ fn select_moves(
             .is_some_and(|placement_group| {
                 placement_group.slot(slot_move.index).sources.is_empty()
             });
-        // Moving a slot off an unusable disk means reading ten shards instead of copying one. That
-        // cost is justified if the disk is being removed, but not just to improve balance.
+        // Moving a slot off an unusable disk means reconstructing each shard from up to ten others
+        // instead of copying it. That cost is justified if the disk is being removed, but not just
+        // to improve balance.
         let is_source_being_removed = map
             .disks
             .get(&slot_move.from)

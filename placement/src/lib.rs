@@ -2,18 +2,19 @@
 //!
 //! Start at [`ClusterMap`] in `map`; `choose` and `plan` hold the main algorithms.
 //!
-//! A stripe's placement group is a *row* of 14 disks in the placement table; shard *i* is stored on
-//! disk *i*. This crate computes the initial rows ([`plan`]). It updates the rows when disks are
-//! lost ([`refill`]), and when disks are added or removed ([`rebalance`], or step by step with
-//! [`next_moves`]). It also chooses the placement group for a new stripe
+//! A placement group is a *row* of the placement table (not to be confused with a stripe's row in
+//! the stripe table). It has 14 *slots*, and slot *i* names the disk that stores shard *i* of each
+//! of the group's stripes. This crate computes the initial rows ([`plan`]). It updates the rows
+//! when disks are lost ([`refill`]), and when disks are added or removed ([`rebalance`], or step by
+//! step with [`next_moves`]). It also chooses the placement group for a new stripe
 //! ([`ClusterMap::choose_group`]), substitutes for unavailable disks ([`ClusterMap::substitutes`]),
-//! and where to read a shard ([`ClusterMap::holders`]). Map changes are sent as [`MapDelta`]s. A
-//! small cluster writes *shortened* stripes, which have fewer than 10 data shards
+//! and the disks from which to read a shard ([`ClusterMap::holders`]). Map changes are sent as
+//! [`MapDelta`]s. A small cluster writes *shortened* stripes, which have fewer than 10 data shards
 //! ([`ClusterMap::shape`]). A shortened stripe uses only some of its row's slots; the shards that
 //! it does not store are *omitted*.
 //!
 //! The same map must give the same rows on every machine, so the crate uses no I/O, clocks,
-//! floating point or ambient randomness. Random choices take a `seed`.
+//! floating point or global random number generator. Random choices take a `seed`.
 //!
 //! **Failure domains** nest: rack > node > disk. The *widest* row is the one that spreads its 14
 //! shards most evenly over nodes, then over racks, then over disks. Nodes have priority because

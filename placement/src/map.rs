@@ -42,8 +42,8 @@ pub struct Node {
 pub enum NodeState {
     /// Sending heartbeats.
     Up,
-    /// Not responding. The node gets no requests, but keeps its slots, since it is expected to
-    /// return.
+    /// Not responding. The node gets no requests, but keeps its placement group slots, since it is
+    /// expected to return.
     Down,
     /// Taken out of the cluster; its slots move elsewhere.
     Out,
@@ -72,7 +72,7 @@ pub enum DiskState {
     /// Being emptied. The disk still serves its shards but gets no new slots, and its slots move
     /// elsewhere a few at a time.
     Draining,
-    /// Newly added and not yet admitted to placement, so the disk has no slots.
+    /// Newly added, and not yet used for placement, so the disk has no placement group slots.
     Held,
 }
 
@@ -103,8 +103,8 @@ pub struct Slot {
     /// first.
     pub disk: DiskId,
     /// The disks that held this slot before it moved, most recent first, including lost disks. They
-    /// may still hold its shards. Cleared once repair reports that all the slot's shards are on
-    /// `disk`.
+    /// may still hold the slot's shards. A non-empty list means that the move is still in progress;
+    /// the list is cleared once repair reports that all the slot's shards are on `disk`.
     pub sources: Vec<DiskId>,
 }
 
@@ -120,7 +120,8 @@ impl ClusterMap {
         })
     }
 
-    /// Whether a disk can receive shards as a substitute for another disk.
+    /// Whether a disk can receive shards as a substitute for another disk: it is usable, and
+    /// neither draining nor held.
     pub fn accepts_shards(&self, disk_id: DiskId) -> bool {
         self.is_usable(disk_id)
             && self
@@ -129,7 +130,7 @@ impl ClusterMap {
                 .is_some_and(|disk| disk.state == DiskState::Up)
     }
 
-    /// Counts the slots that have one of `disks` as their current disk or as a source.
+    /// Counts the placement group slots whose current or previous disks include one of `disks`.
     pub fn count_slots_referencing(&self, disks: &[DiskId]) -> usize {
         let references_disk = |slot: &&Slot| {
             std::iter::once(&slot.disk)
@@ -153,8 +154,9 @@ impl ClusterMap {
     }
 
     /// Returns the disks on which a shard may be found, best first: the stripe's override if there
-    /// is one, otherwise the slot's disk followed by its sources. The disks may be unusable;
-    /// poisoned disks come last. Returns no disks for a shard that a shortened stripe omits.
+    /// is one, otherwise the slot's current disk followed by its previous disks. The disks may be
+    /// unusable; poisoned disks come last. Returns no disks for a shard that a shortened stripe
+    /// omits.
     pub fn holders(&self, row: &StripeRow, index: ShardIndex) -> impl Iterator<Item = DiskId> {
         let override_disk = row.override_for(index);
         let slot = if override_disk.is_none() && row.shape().stores(index) {
@@ -189,10 +191,10 @@ impl ClusterMap {
             .is_some_and(|disk| disk.state == DiskState::Poisoned)
     }
 
-    /// Returns a disk that holds a slot's shards, or `None` if the map cannot guarantee that all
-    /// those shards are readable. While the slot is moving, new shards are only on its current
-    /// disk, and older shards may be on any of its previous disks. The result is then `None` unless
-    /// all these disks are usable.
+    /// Returns the disk to count as holding a slot's shards: its most recent previous disk while
+    /// the slot is moving, and otherwise its current disk. Returns `None` unless the current disk
+    /// and all previous disks are usable, because new shards are only on the current disk, and
+    /// older shards may be on any of the previous ones.
     pub fn guaranteed_holder(&self, slot: &Slot) -> Option<DiskId> {
         let mut candidates = std::iter::once(&slot.disk).chain(&slot.sources);
         let holder = slot.sources.first().unwrap_or(&slot.disk);

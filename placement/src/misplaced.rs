@@ -12,9 +12,9 @@ use tenfour_types::{DiskId, NodeId, Override, ShardIndex, StripeRow};
 
 impl ClusterMap {
     /// Whether a misplaced shard should stay where it is. It stays if its current disk still
-    /// accepts shards, and the stripe with all shards at home would tolerate too few node losses.
-    /// Too few means fewer than the stripe tolerates now, and also fewer than the placement groups
-    /// will tolerate after rebalancing. This can happen while slots are moving to new nodes.
+    /// accepts shards, and moving all of the stripe's shards to their home disks would lower its
+    /// node loss tolerance below both its current tolerance and the tolerance that placement groups
+    /// will have after rebalancing. This can happen while slots are moving to new nodes.
     pub fn should_stay_misplaced(&self, row: &StripeRow, index: ShardIndex) -> bool {
         if !row
             .override_for(index)
@@ -26,14 +26,14 @@ impl ClusterMap {
             .shards()
             .filter_map(|index| self.node_of(self.home(row, index)?));
         let home_tolerance = node_tolerance(home_nodes, row.shape());
-        // A shortened stripe may by chance be spread better than any placement group can be.
-        // Without the second condition, its shards would never return home.
+        // A shortened stripe may by chance tolerate more node losses than any placement group can.
+        // Without the second comparison, its shards would never return to their home disks.
         home_tolerance < self.redundancy(row).node_tolerance
             && home_tolerance < Some(self.attainable_node_tolerance())
     }
 
-    /// Whether marking a moving slot as repaired now would reduce the number of node losses that
-    /// the stripe survives.
+    /// Whether completing the move of the slot at `index` now would reduce the number of node
+    /// losses that the stripe survives.
     ///
     /// That happens if the slot's new disk is on a node that also holds a misplaced shard. The
     /// caller should then wait until that shard is back on its home disk. If no misplaced shard can
@@ -65,14 +65,15 @@ impl ClusterMap {
                 .filter(|disk| self.is_usable(*disk));
             node_tolerance(holders.filter_map(|disk| self.node_of(disk)), row.shape())
         };
-        // The group's other slots may be marked repaired before or after this one.
+        // The group's other moves may complete before or after this one, so take the worse of the
+        // two cases.
         tolerance_after_repair(&|other| other == index).min(tolerance_after_repair(&|_| true))
             < tolerance_after_repair(&|_| false)
     }
 
-    /// Returns moves of misplaced shards that either reduce the stripe's number of missing shards
-    /// or let the stripe survive more node losses. Only shards that cannot return to their home
-    /// disks are moved. The result is deterministic for a given map and `has_space`.
+    /// Returns new disks for misplaced shards that cannot return to their home disks. The result is
+    /// empty unless the moves reduce the stripe's number of missing shards, or let the stripe
+    /// survive more node losses. It is deterministic for a given map and `has_space`.
     pub fn respread_misplaced(
         &self,
         row: &StripeRow,
@@ -339,8 +340,8 @@ mod tests {
         }));
     }
 
-    /// Scenario: a node dies while stripes are being written, and comes back in another rack. As a
-    /// result, each placement group moves one slot.
+    /// Scenario: a node fails while stripes are being written, and rejoins in another rack.
+    /// Rebalancing then moves one slot of each placement group.
     #[test]
     fn slot_move_is_incomplete_while_it_reduces_tolerance() {
         let mut map = ClusterMap::default();
@@ -378,7 +379,7 @@ mod tests {
                     .all(|map| map.home(&stripe_at_home, *index) == Some(DiskId(1)))
             };
             let index = ShardIndex::all().find(is_on_node_1).unwrap();
-            // The other shards were durable before the node died.
+            // The stripe's other shards were stored on their home disks, before the node failed.
             let other_indexes = ShardIndex::all().filter(|other| *other != index);
             let other_disks: Vec<DiskId> = other_indexes
                 .filter_map(|other| old_map.home(&stripe_at_home, other))

@@ -1,25 +1,26 @@
-//! Plans the rows of the placement table, and updates them when disks are added or removed.
+//! Plans the rows of the placement table (one row of 14 slots per placement group), and updates
+//! them when disks are added or removed.
 //!
 //! The same three steps compute an initial plan and a change. In an initial plan all slots are
 //! vacant. In a change, only the slots of removed disks are vacant.
 //!
 //! First, *fill*: each vacant slot gets the least crowded disk, which is the disk whose node and
-//! rack hold the fewest of the row's slots. Ties go to the least loaded disk, then to a
-//! pseudo-random draw.
+//! rack hold the fewest of the row's slots. Ties go to the least loaded disk (fewest slots per unit
+//! of weight), then to the disk with the lowest pseudo-random *draw*.
 //!
 //! Second, *widen*: if a row can now be spread more evenly over the failure domains (made *wider*),
 //! slots move until the row is as wide as possible.
 //!
-//! Third, *balance*: slots move from loaded to idle disks without narrowing any row, via a few
-//! intermediate disks if needed.
+//! Third, *balance*: slots move from more loaded to less loaded disks without narrowing any row. If
+//! no single move is possible, a short chain of moves through other disks is used.
 //!
 //! If stripes are shortened, they use only some slots of a row. A fourth step, *arrange*, then
 //! swaps disks within each row, so that the slots in use get the most widely spread disks.
 //!
 //! The draw is a hash of group and disk, as in rendezvous hashing. Each disk therefore shares rows
-//! with many other disks, and rebuilding it reads from all of them. Load is slots per unit of
-//! weight; a row's width takes priority over balancing the load. Movement is minimal: a slot keeps
-//! its position, and keeps its disk unless one of the three steps needs to change it.
+//! with many other disks, and rebuilding it reads from all of them. A row's width takes priority
+//! over balancing the load. Movement is minimal: a slot keeps its shard index, and keeps its disk
+//! unless one of these steps needs to change it.
 
 use crate::map::{ClusterMap, PlacementGroup, Slot};
 use crate::mix;
@@ -75,10 +76,11 @@ pub fn plan(map: &ClusterMap, group_count: usize) -> Vec<PlacementGroup> {
 /// widely spread and as balanced as a new plan, with close to minimal movement.
 ///
 /// The number of moved slots is at most 1.3 times the slot count of the added or removed disk or
-/// node. The factor is about 1.5 where unequal racks force other disks' shares to change too. A
-/// moved slot records where its shards may still be ([`Slot::sources`]).
+/// node. It is about 1.5 times that count if racks of unequal size force other disks' shares to
+/// change too. A moved slot records its previous disks, which may still hold its shards
+/// ([`Slot::sources`]).
 ///
-/// If there is no eligible disk, the groups are unchanged.
+/// If no disk can take slots, the groups are unchanged.
 pub fn rebalance(old_groups: &[PlacementGroup], map: &ClusterMap) -> Vec<PlacementGroup> {
     let domains = FailureDomains::for_eligible_disks(map);
     if domains.disks.is_empty() {
@@ -324,11 +326,11 @@ impl<'a> Table<'a> {
         Some((position, new_disk))
     }
 
-    /// Swaps disks between slots that a shortened stripe stores and slots that it omits, as long as
-    /// a swap spreads the stored shards more widely. The row keeps the same set of disks, so its
-    /// width and the disks' loads do not change. Ties go to slots that are already moving. A moving
-    /// stored slot is preferred to a moving omitted slot, because only moves of stored slots copy
-    /// data.
+    /// Swaps disks between the slots that a shortened stripe uses and the slots that it omits, as
+    /// long as a swap spreads the stored shards more widely. The row keeps the same set of disks,
+    /// so its width and the disks' loads do not change. Among equally good swaps, prefers slots
+    /// that are already moving, and especially a used slot that is already moving, because only
+    /// moves of used slots copy data.
     fn arrange(&mut self, group_index: usize, shape: Shape) {
         if shape == Shape::FULL {
             return;
@@ -565,8 +567,8 @@ impl<'a> Table<'a> {
     }
 }
 
-/// Returns how much moving a shard reduces its crowding, from `current` to `candidate`. The three
-/// numbers are for nodes, racks and disks.
+/// Returns how much a shard's crowding decreases if it moves from a disk with crowding `current` to
+/// one with crowding `candidate`. The three numbers are for nodes, racks and disks.
 fn spread_gain(current: Crowding, candidate: Crowding) -> (i32, i32, i32) {
     let decrease = |current: u16, candidate: u16| i32::from(current) - i32::from(candidate);
     (

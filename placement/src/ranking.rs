@@ -11,7 +11,8 @@ use std::collections::BTreeMap;
 use tenfour_types::DiskId;
 
 /// Approximate number of candidate disks selected per row. The number is large enough that the
-/// candidates almost always include a disk in one of the row's least used racks.
+/// candidates almost always include a disk in one of the racks that hold the fewest of the row's
+/// shards.
 const CANDIDATES_PER_ROW: usize = 64;
 
 /// The open disks ordered by load, and the best candidates for the row that is being filled.
@@ -78,7 +79,8 @@ impl<'a> Ranking<'a> {
         let group_hash = mix(&[group_index as u64]);
         for (load_rank, same_load_disks) in (0..).zip(self.disks_by_load.values()) {
             let needed_count = CANDIDATES_PER_ROW.saturating_sub(self.candidates.len());
-            // Draws are uniform, so about `needed_count` of them fall below this threshold.
+            // The draws are uniformly distributed hashes, so about `needed_count` of them fall
+            // below this threshold.
             let max_draw = match same_load_disks.len() > needed_count {
                 true => u64::MAX / same_load_disks.len() as u64 * needed_count as u64,
                 false => u64::MAX,

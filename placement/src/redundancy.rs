@@ -1,9 +1,9 @@
-//! A stripe's redundancy according to the map: how many shards are missing, and how many more nodes
-//! may fail.
+//! A stripe's redundancy according to the cluster map: how many shards are missing, and how many
+//! more nodes may fail.
 //!
 //! The map records the state of disks, not of shards, so undetected shard damage is not counted.
-//! While a slot is moving, its shard may be on the slot's new disk or on a previous disk. The shard
-//! then counts as available only if all those disks are usable.
+//! While a placement group slot is moving, its shard may be on the slot's new disk or on a previous
+//! disk. The shard then counts as available only if all those disks are usable.
 
 use crate::map::ClusterMap;
 use std::collections::BTreeMap;
@@ -17,9 +17,9 @@ pub(crate) const MIN_TOLERANCE_WHEN_FULL: usize = 2;
 /// The redundancy of one stripe.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Redundancy {
-    /// Number of shards that no usable disk is certain to hold.
+    /// Number of shards that are not known to be on a usable disk.
     pub missing: usize,
-    /// Number of shards that are not on their slot's disk.
+    /// Number of shards that are not on the disk that their placement group assigns.
     pub misplaced_count: usize,
     /// How many more nodes may fail, whichever they are, without making the stripe unreadable.
     /// `None` if the stripe is already unreadable.
@@ -27,7 +27,7 @@ pub struct Redundancy {
 }
 
 impl Redundancy {
-    /// Whether all shards are available, each on its slot's disk.
+    /// Whether no shard is missing or misplaced.
     pub fn is_full(&self) -> bool {
         (self.missing, self.misplaced_count) == (0, 0)
     }
@@ -64,7 +64,8 @@ pub fn node_tolerance(holders: impl Iterator<Item = NodeId>, shape: Shape) -> Op
     losses_survived(holders, shape)
 }
 
-/// Like `node_tolerance`, but for any kind of failure domain. `holders` yields each shard's domain.
+/// Like `node_tolerance`, but for any kind of failure domain. Takes the failure domain of each
+/// shard.
 pub(crate) fn losses_survived<D: Ord>(
     holders: impl Iterator<Item = D>,
     shape: Shape,

@@ -11,13 +11,15 @@ use tenfour_types::limits::{PARITY_SHARDS, TOTAL_SHARDS};
 /// Default value of [`ClusterMap::node_losses`].
 pub const NODE_LOSSES_DEFAULT: u8 = 1;
 /// Maximum value of [`ClusterMap::node_losses`]. A higher value could make a cluster write 1+4
-/// stripes. The stripe rows of a 5 GiB PUT would then not fit into one metadata command.
+/// stripes, which hold only 1 MiB each. A 5 GiB PUT would then have too many stripe table rows for
+/// one metadata command.
 pub const NODE_LOSSES_MAX: u8 = 2;
 /// With at least this many nodes, full 10+4 stripes survive [`NODE_LOSSES_MAX`] node losses.
 const NODES_FOR_FULL_SHAPE: usize = TOTAL_SHARDS.div_ceil(PARITY_SHARDS / NODE_LOSSES_MAX as usize);
 
-/// Returns the widest shape that survives the loss of `node_losses` out of `node_count` nodes. If the
-/// cluster has no more than `node_losses` nodes, the shape survives the loss of all but one node.
+/// Returns the shape with the most data shards that survives the loss of `node_losses` out of
+/// `node_count` nodes. If the cluster has no more than `node_losses` nodes, the shape survives the
+/// loss of all but one node.
 pub fn widest_shape(node_count: usize, node_losses: u8) -> Shape {
     let losses = usize::from(node_losses.min(NODE_LOSSES_MAX)).min(node_count.saturating_sub(1));
     if losses == 0 || node_count >= NODES_FOR_FULL_SHAPE {
@@ -45,7 +47,8 @@ impl ClusterMap {
         }
     }
 
-    /// Returns the number of node losses that new stripes survive once all slots are in place.
+    /// Returns the number of node losses that new stripes will survive once rebalancing has
+    /// finished.
     pub fn intended_node_tolerance(&self) -> usize {
         tolerance_with_even_spread(self.member_count(TOTAL_SHARDS), self.shape())
     }
@@ -265,9 +268,9 @@ mod tests {
         }
     }
 
-    /// With 13 working nodes, each placement group has two slots on one node. A 9+4 stripe can have
-    /// one shard per node, which is better. Its shards must still return home, or repair never
-    /// ends.
+    /// With 13 working nodes, each placement group has two slots on one node. A 9+4 stripe with
+    /// misplaced shards can have one shard per node, which tolerates more node losses. Its shards
+    /// must still return to their home disks, or repair would never finish.
     #[test]
     fn narrow_stripes_return_home_while_a_node_has_no_working_disk() {
         let mut map = cluster(14, 1, 1);

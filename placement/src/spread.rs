@@ -10,8 +10,8 @@ use crate::map::{ClusterMap, DiskState, NodeState};
 use std::collections::BTreeMap;
 use tenfour_types::DiskId;
 
-/// The disks that may hold slots, and their nodes and racks. Disks, nodes and racks are each
-/// identified by a dense index. A disk is *open* if it may get new slots.
+/// The disks that may hold placement group slots, and their nodes and racks. Disks, nodes and racks
+/// are each numbered consecutively from 0. A disk is *open* if it may get new slots.
 pub(crate) struct FailureDomains {
     pub(crate) disks: Vec<DomainDisk>,
     nodes: Vec<DomainNode>,
@@ -131,7 +131,7 @@ impl FailureDomains {
     }
 }
 
-/// The number of one row's shards on each disk, node and rack.
+/// The number of shards that one placement group has on each disk, node and rack.
 pub(crate) struct ShardCounts<'a> {
     domains: &'a FailureDomains,
     per_disk: Vec<u16>,
@@ -141,8 +141,8 @@ pub(crate) struct ShardCounts<'a> {
     unused_nodes_per_rack: Vec<u32>,
 }
 
-/// The cost of adding a shard to a disk: the numbers of the row's shards already on the disk's
-/// node, in its rack and on the disk itself. A lower cost gives a more even spread.
+/// The cost of adding a shard to a disk: how many of the placement group's shards are already on
+/// (the disk's node, its rack, the disk itself). A lower cost gives a more even spread.
 pub(crate) type Crowding = (u16, u16, u16);
 
 impl<'a> ShardCounts<'a> {
@@ -219,8 +219,9 @@ impl<'a> ShardCounts<'a> {
 
     /// Returns the lowest crowding and the open disks that have it, or `None` if no disk is open.
     ///
-    /// For speed, compares nodes first: a map has about ten times as many disks as nodes, and the
-    /// disks of one node differ only in their own shard counts.
+    /// For speed, finds the least crowded nodes first, and then compares only their disks. A map
+    /// has about ten times as many disks as nodes, and the disks of one node share the same node
+    /// and rack counts.
     pub(crate) fn least_crowded(&self) -> Option<(Crowding, impl Iterator<Item = usize> + Clone)> {
         let nodes = self
             .domains

@@ -5,8 +5,9 @@ use crate::redundancy::{MIN_TOLERANCE_WHEN_FULL, losses_survived};
 use tenfour_types::limits::{PARITY_SHARDS, TOTAL_SHARDS};
 use tenfour_types::{DiskId, NodeId, Override, Shape, StripeRow};
 
-/// The number of arbitrary nodes, or of arbitrary disks, whose loss leaves a stripe readable. The
-/// stripe survives either that many node losses or that many disk losses, not both together.
+/// How many nodes, and how many disks, can fail in the worst case without making a stripe
+/// unreadable. The stripe survives either that many node losses or that many disk losses, not both
+/// together.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Tolerance {
     /// Number of nodes that can be lost, each with all of its disks.
@@ -21,8 +22,8 @@ impl Tolerance {
         nodes: PARITY_SHARDS,
         disks: PARITY_SHARDS,
     };
-    /// The number of nodes that is enough for the highest possible [minimum
-    /// tolerance](Self::floor), even with one disk per node.
+    /// With this many nodes, a stripe can meet any [minimum tolerance](Self::floor), even with one
+    /// disk per node.
     pub const NODES_FOR_ANY_FLOOR: usize =
         TOTAL_SHARDS.div_ceil(PARITY_SHARDS / MIN_TOLERANCE_WHEN_FULL);
 
@@ -118,15 +119,15 @@ impl ClusterMap {
         )
     }
 
-    /// The lowest current tolerance among stripes that have no overrides and at most as many data
-    /// shards as `shape`. `None` if some such stripes cannot be read, or if there are no placement
-    /// groups.
+    /// The lowest current tolerance of any placement group, for stripes that have no misplaced
+    /// shards and at most as many data shards as `shape`. `None` if such stripes are unreadable in
+    /// some group, or if there are no placement groups.
     pub fn tolerance(&self, shape: Shape) -> Option<Tolerance> {
         self.min_over_groups(|group| self.group_tolerance(group, &[], shape))
     }
 
-    /// The tolerance of the placement groups once all their disks are in service and no slot is
-    /// moving.
+    /// The lowest tolerance that any placement group will have once all its disks are in service
+    /// and no slot is moving.
     pub fn planned_tolerance(&self, shape: Shape) -> Option<Tolerance> {
         self.min_over_groups(|group| {
             self.tolerance_for_disks(shape.shards().map(|index| group.slot(index).disk), shape)
@@ -144,8 +145,8 @@ impl ClusterMap {
     }
 
     /// Returns a placement group's current tolerance. While slots move, older stripes are on the
-    /// previous disks and newer stripes on the new disks, so the lower of the two tolerances
-    /// applies.
+    /// previous disks and newer stripes on the new disks, so the result is the lower of the
+    /// tolerances of these two sets of disks.
     fn group_tolerance(
         &self,
         group: &PlacementGroup,

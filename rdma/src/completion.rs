@@ -13,14 +13,15 @@ use tokio::sync::oneshot;
 /// READ's data has arrived, or a message is in the peer's receive queue. This does not imply
 /// durability.
 ///
-/// On `shm`, the peer wakes this process for a completion only if the completion is awaited. A
-/// caller that learns the outcome from the peer's next message need not await the completion, and
-/// may drop it at any time. The operation's memory is then released at the connection's next event,
-/// or as soon as a task waits for pool memory, and after one second at the latest.
+/// With the shared-memory (`shm`) transport, the peer wakes this process for a completion only if
+/// the completion is awaited. A caller that learns the outcome from the peer's next message need
+/// not await the completion, and may drop it at any time. The operation's memory is then released
+/// when the connection next handles an event or a task waits for pool memory, and after one second
+/// at the latest.
 pub struct Completion<T> {
     receiver: oneshot::Receiver<Result<T, OperationError>>,
-    /// Used to tell the connection that a task is waiting. `None` once the connection has been
-    /// notified or the operation has completed.
+    /// Tells the connection, on the first pending poll, that a task is waiting for this operation.
+    /// `None` once the connection has been notified or the operation has completed.
     notifier: Option<CompletionNotifier>,
 }
 

@@ -13,8 +13,8 @@ pub const PRIVATE_DATA_BYTES_MAX: usize = 56;
 /// TTL for a grant that lasts until its connection ends. A grant is a peer's permission to access
 /// local memory.
 pub const WHILE_CONNECTED: Duration = Duration::MAX;
-/// Maximum outstanding operations per connection. At this limit, posting waits until an operation
-/// completes.
+/// Maximum outstanding operations per connection. At this limit, a new post waits until an
+/// operation completes.
 pub(crate) const SEND_QUEUE_OPERATIONS_MAX: usize = 128;
 /// Maximum number of received messages and immediate values that can be queued for `recv` on one
 /// connection. Beyond this, the sender gets a receiver-not-ready (RNR) error.
@@ -32,8 +32,8 @@ pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Options for opening a [`crate::Domain`].
 #[derive(Clone, Debug)]
 pub struct DomainConfig {
-    /// The providers to enable; must not be empty. Each connection uses the provider of its
-    /// endpoint, and all connections share one pool.
+    /// The providers (transports) to enable; must not be empty. A connection uses the provider that
+    /// its endpoint names. All connections share one memory pool.
     pub providers: Vec<Provider>,
     /// Name of the domain in logs, and of its memory mapping in `/proc`.
     pub name: String,
@@ -47,9 +47,8 @@ pub struct DomainConfig {
     /// Whether `shm` and `verbs` connections can be encrypted too; off by default. With `encryption
     /// = auto`, such a connection is encrypted only if the peer requests it.
     ///
-    /// Data is encrypted in place, which restricts an encrypted connection: a WRITE needs
-    /// exclusively owned memory, the same memory cannot be sent twice, and read grants are
-    /// unavailable.
+    /// Data is encrypted in place, so on such a connection a WRITE's source must be exclusively
+    /// owned and cannot be sent a second time, and read grants are unavailable.
     pub encrypts_payloads: bool,
     /// Timeouts and other settings that have sensible defaults.
     pub tunables: Tunables,
@@ -87,8 +86,9 @@ impl DomainConfig {
 #[derive(Clone, Debug)]
 pub struct Tunables {
     /// An operation fails with `RetryExceeded` if the peer has not executed it within this time.
-    /// The time starts when the preceding operations have completed. On `verbs`, this is also the
-    /// interval at which an idle connection probes the peer's device. Default 10 s.
+    /// The clock starts when all earlier operations on the connection have completed. On `verbs`,
+    /// this is also the interval at which an idle connection probes the peer's device. Default 10
+    /// s.
     pub operation_timeout: Duration,
     /// Delay before each retry when the peer's receive queue is full. Default 100 ms.
     pub receiver_not_ready_timer: Duration,
@@ -96,16 +96,17 @@ pub struct Tunables {
     /// 20.
     pub receiver_not_ready_retries: u32,
     /// `shm` and `verbs`: how long to busy-poll before sleeping. Busy polling lowers latency but
-    /// uses a whole core. It pays off if both processes are busy and each has its own core. If they
-    /// share a core, it delays every step by this duration. Defaults to the process-wide setting,
-    /// initially zero.
+    /// uses a whole core. It pays off if this process and its peer are both busy and each has its
+    /// own core. If they share a core, it delays every exchange between them by this duration.
+    /// Defaults to the process-wide setting, initially zero.
     pub spin: Duration,
     /// `verbs`: the packets' traffic class, six bits of DSCP and two of ECN. Defaults to the
     /// process-wide setting, initially [`TRAFFIC_CLASS`].
     pub traffic_class: u8,
-    /// `verbs` on InfiniBand: the service level of connections negotiated through HTTP headers.
-    /// Other connections get their service level from the subnet manager. Defaults to the
-    /// process-wide setting, initially 0.
+    /// `verbs` on InfiniBand: the service level of queue pairs that are connected without the RDMA
+    /// connection manager (S3 over RDMA, which exchanges their parameters in HTTP headers). Other
+    /// connections get their service level from the subnet manager. Defaults to the process-wide
+    /// setting, initially 0.
     pub service_level: u8,
 }
 

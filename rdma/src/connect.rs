@@ -13,9 +13,9 @@ use tokio::time::timeout;
 
 impl Domain {
     /// Returns the peer's advertised endpoints that are usable from this host, in the order to try
-    /// them. The peer's order of providers is preserved. Within one provider, endpoints that match
-    /// this host's network interfaces come first. Callers vary `start_index` to spread connections
-    /// over equally good endpoints.
+    /// them. The peer's order of providers is preserved. Within one provider, endpoints with the
+    /// best route from this host come first. `start_index` selects which of several equally good
+    /// endpoints is first; callers vary it to spread their connections.
     pub fn candidate_endpoints(
         &self,
         advertised_endpoints: &[String],

@@ -28,8 +28,8 @@ use tenfour_types::Scaled;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-/// How long `close` waits for the peer to stop using this process's memory. After that, the memory
-/// is released in the background.
+/// How long `close` waits for the peer to stop using this process's memory. After that, `close`
+/// returns, and the memory is released in the background once the peer is done with it.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// One end of a reliable, ordered connection. Clones share it, and dropping the last one closes it.
@@ -77,7 +77,7 @@ impl Connection {
     }
 
     /// Allows the peer to READ exactly this range, over this connection.
-    #[allow(clippy::needless_pass_by_value)] // By value, to show that the grant shares ownership of the memory.
+    #[allow(clippy::needless_pass_by_value)] // `source` is taken by value, to show that the grant shares ownership of the memory.
     pub fn grant_read(
         &self,
         source: Frozen,
@@ -99,7 +99,7 @@ impl Connection {
         Ok(grant)
     }
 
-    /// Allows the peer to READ exactly this range of device memory. Requires an unencrypted `verbs`
+    /// Allows the peer to READ exactly this range of GPU memory. Requires an unencrypted `verbs`
     /// connection. On other connections, this fails with [`GrantError::NotShared`], and the caller
     /// must send a copy of the data instead.
     pub fn grant_device_read(
@@ -111,7 +111,8 @@ impl Connection {
         self.grant_device(region, &range, AccessRight::Read, ttl)
     }
 
-    /// Like `grant_device_read`, for WRITEs.
+    /// Like `grant_device_read`, but allows the peer to WRITE. Fails with
+    /// [`GrantError::OutOfRange`] if the region is read-only.
     pub fn grant_device_write(
         &self,
         region: &DeviceRegion,
@@ -153,7 +154,8 @@ impl Connection {
         Ok(grant)
     }
 
-    /// Counts a grant of externally owned memory, if an RDMA device accesses that memory in place.
+    /// Records a grant in the zero-copy transfer counters, if it covers memory outside the pool
+    /// that the RDMA device accesses in place.
     fn count_zero_copy_grant(&self, adopted_memory: Option<&Arc<AdoptedMemory>>, remote: Remote) {
         if let Some(memory) = adopted_memory
             && self.provider() == Provider::Verbs
@@ -163,8 +165,9 @@ impl Connection {
         }
     }
 
-    /// Lets an `shm` peer map an export, and returns the token that the peer needs for that. Only
-    /// the end that accepted the connection can send exports. The access cannot be revoked.
+    /// Lets an `shm` peer map `export`, an immutable shared-memory buffer. Returns the token that
+    /// the peer passes to [`Connection::map_export`]. Only the end that accepted the connection can
+    /// send exports. The access cannot be revoked.
     pub async fn send_export(&self, export: &Export) -> io::Result<u64> {
         match &self.open_link.link {
             Link::Shm(link) => link.send_export(export).await,
@@ -172,7 +175,8 @@ impl Connection {
         }
     }
 
-    /// Maps an export of `bytes` bytes that the peer has sent. The mapping outlives the connection.
+    /// Maps the buffer that the peer shared with [`Connection::send_export`], which returned
+    /// `token`. `bytes` is the length to map. The mapping outlives the connection.
     pub async fn map_export(&self, token: u64, bytes: usize) -> io::Result<Bytes> {
         match &self.open_link.link {
             Link::Shm(link) => link.map_export(token, bytes).await,
@@ -180,10 +184,12 @@ impl Connection {
         }
     }
 
-    /// Whether `source` can be used for a WRITE without being copied into the pool. Pool memory
-    /// needs no copy. Memory outside the pool must always be copied on `shm`. On `verbs`, it must
-    /// be copied if the device cannot register it. In addition, a connection that encrypts payloads
-    /// accepts only whole, exclusively owned buffers.
+    /// Whether `source` can be used for a WRITE without first being copied into a pool buffer. A
+    /// copy is needed in these cases:
+    ///
+    /// - on `shm`, for any memory outside the pool;
+    /// - on `verbs`, for memory outside the pool that the device cannot register;
+    /// - with payload encryption, unless `source` is a whole, exclusively owned buffer.
     pub fn can_send_in_place(&self, source: &Frozen) -> bool {
         !self.needs_copy(source)
             && self
@@ -194,7 +200,8 @@ impl Connection {
     }
 
     /// Whether `source` must be copied before this connection can send it. On `shm`, peers can map
-    /// only the pool. With payload encryption, shared bytes must not be encrypted in place.
+    /// only the pool. Payload encryption works in place, so it must not run on bytes that have
+    /// other owners.
     fn needs_copy(&self, source: &Frozen) -> bool {
         (source.is_host() && matches!(self.open_link.link, Link::Shm(_)))
             || (self.queue_pair().payload_cipher().is_some() && !source.is_exclusively_owned())
@@ -256,8 +263,8 @@ impl Connection {
         self.post_chain([], Operation::Send { message }).await
     }
 
-    /// Posts a WRITE followed by a SEND, with one doorbell and one completion. The data is in place
-    /// before the message is received.
+    /// Posts a WRITE followed by a SEND, with one doorbell and one completion. The WRITE's data is
+    /// in the peer's memory before the peer receives the message.
     pub async fn post_write_then_send(
         &self,
         source: Frozen,
@@ -320,8 +327,8 @@ impl Connection {
         }
     }
 
-    /// Returns the domain's pool. On a machine with several NUMA nodes, the returned handle
-    /// allocates near this connection's device if possible.
+    /// Returns the domain's pool. On a machine with several NUMA nodes, the returned handle prefers
+    /// memory on the node of this connection's RDMA device.
     pub fn pool(&self) -> &Pool {
         &self.queue_pair().pool
     }
@@ -359,14 +366,14 @@ impl Connection {
             .is_some_and(|protection| protection.prefers_encryption)
     }
 
-    /// Returns the file descriptor that the peer watches to detect that this process has exited. A
+    /// Returns the file descriptor whose closing tells the peer that this process has exited. A
     /// forked child inherits the descriptor, so a killed parent appears alive until the child
-    /// closes the descriptor.
+    /// closes its copy.
     pub fn liveness_fd(&self) -> BorrowedFd<'_> {
         self.open_link.link.liveness_fd()
     }
 
-    /// Returns an id that is unique in this process.
+    /// Returns the connection's id, which is unique within this process.
     pub fn id(&self) -> u64 {
         self.queue_pair().id
     }
@@ -443,8 +450,8 @@ impl Connection {
         ))
     }
 
-    /// Posts a chain of operations as one contiguous batch, and notifies the peer once. Returns the
-    /// sequence number that identifies the chain's completion.
+    /// Posts a chain of operations with no other operation in between, and notifies the peer once.
+    /// Returns the sequence number that identifies the chain's completion.
     async fn post(
         &self,
         chain: impl IntoIterator<Item = (Operation, Completer), IntoIter: ExactSizeChain>,
@@ -467,7 +474,8 @@ impl Connection {
         }
         let queue_entry_count = chain.queue_entry_count();
         if !send_queue.try_reserve(queue_entry_count)? {
-            // The queue is full, so ask for completions to be processed promptly.
+            // The send queue is full. Ask the provider to report completions promptly, because they
+            // free its entries.
             link.request_completion(u64::MAX);
             let reservation = send_queue.reserve(queue_entry_count).await?;
             let sequence = link.post(chain)?;

@@ -1,5 +1,5 @@
-//! Names from release 0.1.0. Programs reach these items through `tenfour-client`, so the names must
-//! keep compiling.
+//! Deprecated names from release 0.1.0. `tenfour-client` re-exports these items, so programs that
+//! use the old names must keep compiling.
 
 use crate::{
     Buffer, ExposedMemory, ForeignCompletion, ForeignError, ForeignPair, Frozen, OperationError,

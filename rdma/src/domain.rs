@@ -2,8 +2,9 @@
 //! watchdog that enforces operation timeouts.
 //!
 //! Pool memory can be used on any of the domain's connections, so the shards of one stripe may
-//! reach some peers over shared memory and others over TCP. The `shm` module describes what peers
-//! can see of the pool. Peers that must not see the pool need a separate domain.
+//! reach some peers over shared memory and others over TCP. An `shm` peer maps the pool; the `shm`
+//! module describes what it can see. Use a separate domain for peers that must not see the pool's
+//! contents.
 
 use crate::config::{CONNECTIONS_MAX, DomainConfig};
 use crate::link::{Link, WeakLink};
@@ -29,8 +30,8 @@ pub struct Domain {
 }
 
 struct Shared {
-    /// Declared before the pool so that it is dropped first: the devices hold the pool's
-    /// registrations.
+    /// Declared before `local_end`, which owns the pool, so that it is dropped first: the devices
+    /// hold the pool's registrations.
     #[cfg(feature = "verbs")]
     devices: Option<Arc<verbs::Devices>>,
     local_end: LocalEnd,
@@ -124,7 +125,7 @@ impl Domain {
         self.providers().contains(&provider)
     }
 
-    /// Returns the local state that all connections share.
+    /// Returns the configuration and the pool, which all of the domain's connections share.
     pub(crate) fn local_end(&self) -> &LocalEnd {
         &self.shared.local_end
     }
@@ -154,7 +155,8 @@ impl Domain {
     }
 }
 
-/// Creates a pool that all configured providers can use, on the devices' NUMA nodes.
+/// Creates a pool that all configured providers can use. With `verbs`, its memory is placed on the
+/// NUMA nodes nearest to the RDMA devices.
 fn create_pool(config: &DomainConfig) -> std::io::Result<Pool> {
     let name = format!("tenfour-{}", config.name);
     #[cfg(feature = "verbs")]
@@ -190,7 +192,8 @@ pub(crate) struct ConnectionReservation {
 }
 
 impl ConnectionReservation {
-    /// Registers a new link with the domain's watchdog, starting the watchdog if needed.
+    /// Turns the reservation into an established connection: adds `link` to the domain's registry,
+    /// and starts the watchdog if it is not running.
     pub(crate) fn register_link(self, link: Link) -> OpenLink {
         let shared = &self.domain.shared;
         let mut links = shared.links.lock();
@@ -213,8 +216,8 @@ impl Drop for ConnectionReservation {
     }
 }
 
-/// A link that is shared by a connection's clones and completions. Dropping the last reference
-/// closes the connection.
+/// The provider's connection (`Link`), shared by all clones of a `Connection` and by its pending
+/// `Completion`s. Dropping the last reference closes the connection.
 pub(crate) struct OpenLink {
     pub(crate) link: Link,
     /// Keeps the domain and its watchdog alive.

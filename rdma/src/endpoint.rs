@@ -66,7 +66,7 @@ impl FromStr for Provider {
 /// An address to listen on or connect to.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Endpoint {
-    /// A unix socket, for setting up shared memory.
+    /// The path of the unix socket through which the shared memory is set up.
     Shm(PathBuf),
     /// An IP address and port.
     Tcp(SocketAddr),
@@ -132,7 +132,7 @@ impl Endpoint {
     }
 
     /// Resolves a host name into the addresses to listen on. For `verbs`, the name must resolve to
-    /// the device's address.
+    /// an IP address of the RDMA device.
     pub(crate) async fn resolve_for_listen(&self) -> io::Result<Vec<Self>> {
         let endpoints = self.resolved().await?;
         let addresses = endpoints.iter().filter_map(Self::ip).collect();

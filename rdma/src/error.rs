@@ -5,15 +5,16 @@ use crate::{Buffer, HandshakeError, Provider, Unavailable};
 use std::io;
 use thiserror::Error;
 
-/// Why an operation failed; modelled on `ibv_wc_status`. The connection is in its error state
-/// afterwards, unless the variant says that nothing was posted.
+/// Why an operation failed; modelled on `ibv_wc_status`. After any of these errors, the connection
+/// is in its error state, except for the variants that are documented with "Nothing was posted".
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum OperationError {
     /// The peer has not granted this access: the key, range, access right or connection is wrong,
     /// or the grant was revoked, sealed or has expired.
     #[error("remote access error: the peer has not granted this access")]
     RemoteAccess,
-    /// The memory belongs to another domain, or is too short for the operation. Nothing was posted.
+    /// The local memory belongs to another domain or cannot be used on this connection, or the
+    /// destination is too short. Nothing was posted.
     #[error("local protection error: the buffer is too short or belongs to another domain")]
     LocalProtection,
     /// An earlier operation failed, or the connection was closed. This operation may or may not
@@ -29,7 +30,8 @@ pub enum OperationError {
     /// The message is longer than [`crate::MESSAGE_BYTES_MAX`]. Nothing was posted.
     #[error("the message exceeds the maximum size of a fabric SEND (16 KiB)")]
     MessageTooLong,
-    /// The peer rejected the request as malformed, or the peer itself violated the protocol.
+    /// One of the ends violated the fabric protocol: the peer rejected this end's request as
+    /// malformed, or sent something invalid itself.
     #[error("remote operation error: the fabric protocol was violated")]
     RemoteOperation,
 }
@@ -43,7 +45,7 @@ impl OperationError {
         )
     }
 
-    /// Returns the wire code, which is never zero.
+    /// Returns the number that represents this error on the wire, which is never zero.
     pub(crate) fn code(self) -> u32 {
         match self {
             Self::RemoteAccess => 10,
@@ -99,7 +101,8 @@ impl ConnectionError {
 /// Why memory could not be granted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum GrantError {
-    /// The range is not inside the buffer, or longer than 4 GiB.
+    /// The range is not inside the buffer, or is longer than 4 GiB. Also returned for a write grant
+    /// on read-only GPU memory.
     #[error("cannot grant the peer access to a range that is outside the buffer")]
     OutOfRange,
     /// The buffer belongs to another domain's pool.
@@ -114,9 +117,9 @@ pub enum GrantError {
     /// The device could not allocate a memory window or registration.
     #[error("the RDMA device has no resources left for granting memory access")]
     NoResources,
-    /// The peer cannot access this memory in place: a shared-memory peer can read only pool memory,
-    /// and an encrypted connection has no read grants. Copy the data into a pool buffer, or send it
-    /// in a message.
+    /// The peer cannot access this memory in place: an `shm` peer can read only pool memory, GPU
+    /// memory needs a `verbs` connection, and an encrypted `shm` or `verbs` connection has no read
+    /// grants. Copy the data into a pool buffer, or send it in a message.
     #[error("the peer cannot access this memory directly over this connection")]
     NotShared,
 }
@@ -128,7 +131,7 @@ impl GrantError {
     }
 }
 
-/// A failed write grant, which hands the buffer back to the caller.
+/// The error of a failed write grant. It hands the buffer back to the caller.
 #[derive(Debug, Error)]
 #[error("{error}")]
 pub struct WriteGrantError {
@@ -159,7 +162,7 @@ pub enum OpenError {
          limit with ulimit -l)"
     )]
     Device { bytes: usize, source: io::Error },
-    /// The build lacks the provider, or the machine has no device for it.
+    /// This build does not include the provider, or the machine has no device for it.
     #[error(transparent)]
     Unavailable(#[from] Unavailable),
 }
@@ -189,7 +192,7 @@ pub enum ListenError {
 }
 
 impl ListenError {
-    /// Whether the address is not currently assigned to this host.
+    /// Whether listening failed because the address is not currently assigned to this host.
     pub(crate) fn is_address_unavailable(&self) -> bool {
         matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::AddrNotAvailable)
     }
@@ -224,8 +227,8 @@ pub enum ConnectError {
     /// The connection timeout expired.
     #[error("connection timed out")]
     Timeout,
-    /// The peer's setup is invalid: its shared memory lacks the memfd seals, or a message is
-    /// malformed.
+    /// The peer's connection setup is invalid: its shared memory lacks the memfd seals, a message
+    /// is malformed, or the ends cannot agree on encryption.
     #[error("invalid connection setup from the peer: {0}")]
     Setup(&'static str),
     /// The domain's connection limit is reached.

@@ -1,5 +1,5 @@
-//! Fuzz targets for everything that a fabric peer sends. Ordinary tests replay them over
-//! `fuzz/corpus`.
+//! Fuzz targets for everything that a fabric peer sends. `cargo test` also runs them on the inputs
+//! in `fuzz/corpus`.
 //!
 //! Each function takes arbitrary bytes, panics if an invariant is violated, and returns whether the
 //! input could be decoded. Input that is protected by a MAC is also tried with a valid MAC, because
@@ -19,7 +19,8 @@ use std::task::{Context, Poll, Waker};
 #[allow(dead_code, reason = "only its codecs are used here")]
 mod message;
 
-/// Checks that `verbs` message headers and greetings have a canonical encoding.
+/// Checks that every `verbs` message header and greeting (connection private data) that decodes is
+/// encoded back to the same bytes.
 pub fn message(bytes: &[u8]) -> bool {
     let is_header = message::Header::decode(bytes).is_some_and(|(header, payload)| {
         assert_eq!(
@@ -36,7 +37,7 @@ pub fn message(bytes: &[u8]) -> bool {
     is_header | is_greeting
 }
 
-/// Checks that TCP frame headers have a canonical encoding.
+/// Checks that every TCP frame header that decodes is encoded back to the same bytes.
 pub fn frame(bytes: &[u8]) -> bool {
     let Some(header) = bytes.first_chunk::<HEADER_BYTES>() else {
         return false;
@@ -48,8 +49,9 @@ pub fn frame(bytes: &[u8]) -> bool {
     true
 }
 
-/// Checks that `shm` ring descriptors have a canonical encoding, and that their length is aligned
-/// and small enough for ring position arithmetic.
+/// Checks that every `shm` ring descriptor that decodes is encoded back to the same bytes. Also
+/// checks that the space it takes in the ring is a multiple of 8 bytes, and too small to overflow a
+/// ring position.
 pub fn descriptor(bytes: &[u8]) -> bool {
     let Some(encoded) = bytes.first_chunk::<DESCRIPTOR_BYTES>() else {
         return false;
@@ -67,7 +69,8 @@ pub fn descriptor(bytes: &[u8]) -> bool {
     true
 }
 
-/// Checks the setup messages that follow the handshake, both as given and with a valid MAC.
+/// Checks that the connection setup messages, which follow the handshake, survive decoding and
+/// re-encoding. Tries the input both as given and with a valid MAC.
 pub fn setup(bytes: &[u8]) -> bool {
     let Some(signed_bytes) = bytes.first_chunk::<SIGNED_BYTES>() else {
         return false;
@@ -106,7 +109,8 @@ fn check_setup_round_trip(bytes: &[u8; SETUP_BYTES], key: &ClusterKey) -> bool {
     })
 }
 
-/// Checks the handshake's first message, and that a peer without the key is never authenticated.
+/// Checks the parser of the handshake's first message, and that a peer without the key is never
+/// authenticated.
 pub fn opening(bytes: &[u8]) -> bool {
     let key = ClusterKey::from_bytes([3; 32]);
     let mut input = bytes;

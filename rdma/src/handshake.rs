@@ -10,8 +10,9 @@
 //! A hello is a short payload chosen by the caller. Hellos are authenticated but not secret: anyone
 //! who can reach the port sees the acceptor's hello.
 //!
-//! The MAC is BLAKE3 keyed with the cluster key, over a role label and the transcript: both nonces
-//! and both hellos. Fresh nonces prevent replay, and the role label prevents reflection.
+//! The MAC, also called the *proof*, is BLAKE3 keyed with the cluster key, over a role label and
+//! the transcript: both nonces and both hellos. Fresh nonces prevent replay, and the role label
+//! prevents reflection.
 //!
 //! The two ends can then encrypt the rest of the stream ([`Session::encrypt`]). They use TLS 1.3 if
 //! both nonces carry the TLS flag. Otherwise they use the legacy key exchange, in which the nonces
@@ -46,9 +47,10 @@ const NONCE_BYTES: usize = PUBLIC_KEY_BYTES;
 const FIRST_MESSAGE_HEADER_BYTES: usize = MAGIC.len() + NONCE_BYTES + 2;
 /// Flag in the last byte of a nonce, set if the sender supports TLS.
 ///
-/// Older releases tolerate the flag. Release be64bb09 uses an X25519 public key as its nonce, so it
-/// never sets this bit, and ignores the bit in a peer's nonce (RFC 7748, section 5). Release
-/// d270f17 sends random bytes and may set the bit by chance, but never encrypts.
+/// Older tenfour releases, which are named after their commits, tolerate the flag. Release be64bb09
+/// uses an X25519 public key as its nonce, so it never sets this bit, and ignores the bit in a
+/// peer's nonce (RFC 7748, section 5). Release d270f17 sends random bytes and may set the bit by
+/// chance, but never encrypts.
 const SUPPORTS_TLS_FLAG: u8 = 0x80;
 const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const KEY_DERIVATION_CONTEXT: &str = "tenfour handshake v1";
@@ -64,8 +66,8 @@ pub fn use_legacy_records(is_legacy: bool) {
 /// Why the handshake failed.
 #[derive(Debug, Error)]
 pub enum HandshakeError {
-    /// The stream failed. This error also occurs when the peer rejects this end's proof and
-    /// disconnects.
+    /// Reading from or writing to the stream failed. This also happens when the peer rejects this
+    /// end's MAC and disconnects.
     #[error(
         "connection lost during the handshake ({0}): the peer stopped, the network failed, or the \
          peer has another cluster key or id"
@@ -150,8 +152,9 @@ impl Session {
             .map_err(|_| HandshakeError::Protocol)
     }
 
-    /// Returns the encryption state of an `shm` or `verbs` connection, with a payload cipher if
-    /// `should_encrypt` is set.
+    /// Returns the encryption state of an `shm` or `verbs` connection. If `should_encrypt` is set,
+    /// first exchanges keys over `stream` and derives the payload cipher. `offer` is this end's
+    /// encryption preference.
     pub(crate) async fn into_protection<S>(
         self,
         stream: &mut S,
@@ -361,8 +364,8 @@ mod tests {
     use crate::document::assert_documented;
     use tokio::io::{DuplexStream, duplex};
 
-    /// The test vectors use the public handshake key, which external clients use to connect to a
-    /// gateway.
+    /// The test vectors use `PUBLIC_HANDSHAKE_KEY`, the well-known key that external clients use in
+    /// place of the cluster key when they connect to a gateway.
     #[test]
     fn handshake_matches_documented_vectors() {
         let first_message_with_nonce = |nonce: u8| {
@@ -527,9 +530,9 @@ mod tests {
         }
     }
 
-    /// The client listener's key is public, so a man in the middle can complete a handshake with
-    /// each end. The login then fails, because its proof includes the channel binding, which
-    /// differs between the two connections.
+    /// External clients connect to a gateway with a well-known key, so a man in the middle can
+    /// complete a handshake with each end. The client's subsequent login then fails, because its
+    /// proof includes the channel binding, which differs between the two connections.
     #[tokio::test]
     async fn man_in_the_middle_with_the_key_causes_different_channel_bindings() {
         let key = &ClusterKey::from_bytes(tenfour_types::native::PUBLIC_HANDSHAKE_KEY);

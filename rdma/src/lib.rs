@@ -12,10 +12,10 @@
 //! flushed. An operation owns its memory until it completes: dropping a future stops waiting, but
 //! never cancels a transfer.
 //!
-//! Three providers share the code that executes operations (`engine`), and one conformance suite
-//! (`tests/rdma/conformance.rs`): `shm` for processes on one host, `verbs` for RDMA devices (cargo
-//! feature `verbs`), and `tcp` for everything else. Each provider's module documents its wire
-//! format, and what it can and cannot enforce.
+//! There are three providers: `shm` for processes on one host, `verbs` for RDMA devices (cargo
+//! feature `verbs`), and `tcp` for everything else. They share the code that executes operations
+//! (`engine`), and one conformance suite (`tests/rdma/conformance.rs`). Each provider's module
+//! documents its wire format, and which access checks it can and cannot enforce.
 //!
 //! A [`ForeignDomain`] serves third-party clients, which do not speak the fabric protocol. Its
 //! queue pairs are connected without the RDMA connection manager.

@@ -1,4 +1,4 @@
-//! Dispatches a connection's operations to its provider.
+//! Dispatches a connection's operations to its provider (the `shm`, `tcp` or `verbs` transport).
 
 use crate::engine::QueuePair;
 use crate::engine::grants::{AccessRight, GrantKey, random_key};
@@ -13,7 +13,7 @@ use std::os::fd::BorrowedFd;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// The provider behind a connection.
+/// The provider-specific implementation of one connection.
 #[derive(Clone)]
 pub(crate) enum Link {
     Shm(Arc<ShmLink>),
@@ -32,7 +32,7 @@ impl Link {
         }
     }
 
-    /// Returns a file descriptor that the kernel closes when this process exits.
+    /// Returns the file descriptor whose closing tells the peer that this process has exited.
     pub(crate) fn liveness_fd(&self) -> BorrowedFd<'_> {
         match self {
             Self::Shm(link) => link.liveness_fd(),
@@ -51,9 +51,9 @@ impl Link {
         }
     }
 
-    /// Tells the provider that a task is waiting for the operation with this sequence number. A
-    /// number beyond the last posted operation, such as `u64::MAX`, stands for all posted
-    /// operations.
+    /// Asks the provider to report when the operation with this sequence number completes, because
+    /// a task is waiting for it. A number beyond the last posted operation, such as `u64::MAX`,
+    /// selects all posted operations.
     pub(crate) fn request_completion(&self, sequence: u64) {
         match self {
             Self::Shm(link) => link.request_completion(sequence),
@@ -86,8 +86,9 @@ impl Link {
         }
     }
 
-    /// Returns the function that allocates a grant's key. `adopted_memory` is the externally owned
-    /// memory that the grant covers, or `None` for pool memory.
+    /// Returns a function that allocates the remote key for a grant, given the grant's address,
+    /// length and access right. `adopted_memory` is the externally owned memory that the grant
+    /// covers, or `None` for pool memory.
     #[cfg_attr(
         not(feature = "verbs"),
         allow(unused_variables, clippy::needless_pass_by_value)
@@ -119,8 +120,9 @@ impl Link {
         Ok(())
     }
 
-    /// Schedules a grant's revocation on `verbs`, where the device checks accesses. Other providers
-    /// check the expiry at each access.
+    /// On `verbs`, schedules a grant's revocation after `ttl`, because the RDMA device checks
+    /// accesses and knows nothing of expiry times. Other providers check the expiry at each access,
+    /// so they need no timer.
     #[cfg_attr(not(feature = "verbs"), allow(unused_variables))]
     pub(crate) fn schedule_expiry(&self, ttl: Duration) {
         #[cfg(feature = "verbs")]
@@ -148,7 +150,8 @@ impl Link {
     }
 }
 
-/// A weak reference to a link, for the domain's watchdog.
+/// A weak reference to a connection's `Link`. The domain's watchdog, which enforces operation
+/// timeouts, holds one for each connection.
 pub(crate) enum WeakLink {
     Shm(Weak<ShmLink>),
     Tcp(Weak<TcpLink>),

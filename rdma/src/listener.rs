@@ -1,7 +1,7 @@
 //! Accepts fabric connections. Each connection authenticates with the cluster key in its own task,
 //! so that a slow or silent peer does not delay others. `accept` returns only authenticated
-//! connections, with their private data. If too many connections are unauthenticated, the oldest is
-//! evicted.
+//! connections, each with the application data (*private data*) of its connection request. If too
+//! many connections are still authenticating, the oldest of them is closed.
 
 use crate::config::{HANDSHAKE_TIMEOUT, PENDING_CONNECTIONS_MAX, PRIVATE_DATA_BYTES_MAX};
 use crate::connection::Connection;
@@ -38,12 +38,12 @@ impl Domain {
         Listener::bind(self.clone(), listen_endpoint).await
     }
 
-    /// Listens on all of `endpoints`. On failure, returns the first error and its endpoint. Two
-    /// kinds of failure are only logged, and their endpoints skipped:
+    /// Listens on all of `endpoints`. On failure, returns the first error and its endpoint. An
+    /// endpoint is skipped with a log message instead if:
     ///
-    /// - any failure of an optional endpoint;
-    /// - an address that this host does not have (a network port may be down), provided that
-    ///   another endpoint of the same provider works.
+    /// - it is optional, whatever the error; or
+    /// - this host does not have its address (a network port may be down), and another endpoint of
+    ///   the same provider works.
     pub async fn listen_all(
         &self,
         endpoints: &[ListenEndpoint],
@@ -177,8 +177,8 @@ impl ListenSocket {
                 *address,
                 PENDING_CONNECTIONS_MAX,
             )?)),
-            // Unreachable: no domain supports a provider that is not built in, and host names are
-            // already resolved.
+            // The next two arms are unreachable: the caller has already rejected providers that are
+            // not compiled in, and resolved host names.
             #[cfg(not(feature = "verbs"))]
             Endpoint::Verbs(_) => Err(io::ErrorKind::Unsupported.into()),
             Endpoint::TcpHost(_) | Endpoint::VerbsHost(_) => {
@@ -216,8 +216,8 @@ impl Stream {
 }
 
 impl Stream {
-    /// Returns whether the peer closes the stream without sending anything. Health checks of load
-    /// balancers and supervisors do this.
+    /// Waits for the peer's first byte, and returns true if the peer disconnects without sending
+    /// one, as the health checks of load balancers and supervisors do. Always false except for TCP.
     async fn is_port_probe(&self) -> bool {
         match self {
             Self::Tcp(stream) => !matches!(stream.peek(&mut [0]).await, Ok(1..)),
@@ -398,7 +398,7 @@ impl IncomingConnection {
         self.request.provider
     }
 
-    /// Returns the private data of the peer's request.
+    /// Returns the application data that the peer sent with its connection request.
     pub fn private_data(&self) -> &[u8] {
         &self.request.private_data
     }
@@ -410,9 +410,10 @@ impl IncomingConnection {
     }
 
     /// Accepts the connection into `domain` instead of the listener's domain, so that the peer can
-    /// reach only the memory of `domain`. Separate domains are the only way to isolate `shm` peers
-    /// from each other. For `verbs`, pass the listener's domain, because a `verbs` connection
-    /// cannot leave the protection domain in which its request arrived.
+    /// reach only the memory of `domain`. An `shm` peer maps its domain's whole pool, so only
+    /// separate domains isolate such peers from each other. For `verbs`, pass the listener's
+    /// domain, because a `verbs` connection cannot leave the protection domain in which its request
+    /// arrived.
     pub async fn accept_into(
         self,
         domain: &Domain,

@@ -19,7 +19,7 @@ pub(crate) struct LocalEnd {
 }
 
 impl LocalEnd {
-    /// Authenticates with the cluster key, as the initiator.
+    /// Runs the connecting side of the cluster key handshake.
     pub(crate) async fn authenticate<S>(&self, stream: &mut S) -> Result<Session, ConnectError>
     where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -44,7 +44,8 @@ impl LocalEnd {
         }
     }
 
-    /// Builds the response that accepts a request, and states whether the connection is encrypted.
+    /// Builds the setup message that accepts a connection request. The message also tells the peer
+    /// whether the connection is encrypted.
     pub(crate) fn accept_message(
         &self,
         provider: Provider,
@@ -71,7 +72,8 @@ impl LocalEnd {
         }
     }
 
-    /// Returns the encryption offer for `shm` and `verbs`, whose peers access memory directly.
+    /// Returns this end's offer to encrypt payloads on `shm` and `verbs` connections, which have no
+    /// stream to encrypt because their peers access memory directly.
     pub(crate) fn encryption_offer(&self) -> EncryptionOffer {
         match self.config.encrypts_payloads {
             true => EncryptionOffer::for_payloads(self.config.encryption),
@@ -92,7 +94,7 @@ impl LocalEnd {
         protection: Protection,
     ) -> QueuePair {
         let queue_pair = self.unconnected_queue_pair();
-        // Cannot fail, since neither value is set yet in a new queue pair.
+        // Neither `set` can fail, because the queue pair is new.
         let _ = (
             queue_pair.peer_private_data.set(peer_private_data),
             queue_pair.protection.set(protection),

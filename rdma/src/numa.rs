@@ -1,8 +1,8 @@
 //! The NUMA nodes that this process may run on, and their distances to devices. The topology is
 //! read from `/sys/devices/system/node`. Tests can substitute another root directory for `/`.
 //!
-//! If the process can run on only one node, as on most machines, this module makes no NUMA
-//! decisions or queries.
+//! If the process can run on only one NUMA node, as on most machines, `current_node` and
+//! `cpus_of_node` return `None` without any system call.
 
 use rustix::process::getpid;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_getcpu};
@@ -25,7 +25,7 @@ struct NumaNode {
     id: usize,
     /// The node's CPUs that the process may use.
     cpus: Vec<usize>,
-    /// Each online node's id, and this node's distance to it.
+    /// Pairs of (node id, distance from this node), one for each online NUMA node.
     distances: Vec<(usize, u32)>,
 }
 

@@ -11,7 +11,7 @@ use std::path::Path;
 /// A port's RDMA protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PortKind {
-    /// Uses a subnet manager, and has no IP addresses in its GIDs.
+    /// InfiniBand, which needs a subnet manager. Its GIDs contain no IP addresses.
     InfiniBand,
     /// RDMA over Ethernet.
     Roce,
@@ -82,8 +82,8 @@ impl RdmaPort {
             device: device.to_owned(),
             number: number.to_owned(),
             kind,
-            // An emulated device has no physical `device` directory. verbs/device.rs uses the same
-            // check.
+            // An emulated device's sysfs directory has no `device` link to a physical device.
+            // verbs/device.rs uses the same check.
             is_software: !device_dir.join("device").exists(),
             is_active: read_port_attribute("state").ends_with("ACTIVE"),
             // On hosts with a single NUMA node the file contains -1, which fails to parse and
@@ -102,7 +102,7 @@ impl RdmaPort {
         &self.number
     }
 
-    /// Returns the path of a port attribute, relative to the root.
+    /// Returns the sysfs path of the port attribute `name`, without the leading `/`.
     pub fn sysfs_path(&self, name: &str) -> String {
         format!(
             "sys/class/infiniband/{}/ports/{}/{name}",
@@ -110,7 +110,7 @@ impl RdmaPort {
         )
     }
 
-    /// Returns the path of an attribute of the physical device, relative to the root.
+    /// Returns the sysfs path of the physical device's attribute `name`, without the leading `/`.
     pub fn device_sysfs_path(&self, name: &str) -> String {
         format!("sys/class/infiniband/{}/device/{name}", self.device)
     }
@@ -175,8 +175,8 @@ pub(crate) fn mock_sysfs(files: &[(&str, &str)]) -> tempfile::TempDir {
     root
 }
 
-/// Two NUMA nodes with one device each. The first device has two ports, and its second port is
-/// down.
+/// A mock sysfs tree of two NUMA nodes with one RDMA device each. The first device has two ports,
+/// and its second port is down.
 #[cfg(test)]
 pub(crate) const TWO_NIC_SYSFS: &[(&str, &str)] = &[
     ("sys/devices/system/node/online", "0-1\n"),

@@ -1,9 +1,11 @@
-//! This host's rails. A rail is an RDMA port with its own link to the other hosts.
+//! This host's *rails*. A rail is an RDMA port, which provides an independent network path to the
+//! other hosts.
 //!
-//! If a peer has several addresses, successive connections use them round-robin, so that all links
-//! are used. The kernel's routing table determines which port leads to an address. Routes through
-//! active RDMA ports are tried first, starting with the port nearest to this process's CPUs. Routes
-//! through other interfaces come next, and routes through ports that are down come last.
+//! If a peer has several addresses, successive connections use them round-robin, to spread traffic
+//! over all rails. The kernel's routing table determines which port leads to an address. Routes
+//! through active RDMA ports are tried first, starting with the port nearest to this process's CPUs
+//! by NUMA distance. Routes through other interfaces come next, and routes through ports that are
+//! down come last.
 
 use crate::numa::NumaTopology;
 use crate::port::{RdmaPort, list_ports};
@@ -32,7 +34,7 @@ struct Rail {
     name: String,
     addresses: Vec<IpAddr>,
     is_active: bool,
-    #[cfg_attr(not(feature = "verbs"), allow(dead_code))] // Used to place registered memory.
+    #[cfg_attr(not(feature = "verbs"), allow(dead_code))] // Used to choose NUMA nodes for the pool.
     numa_node: Option<usize>,
     numa_distance: u32,
 }
@@ -40,7 +42,7 @@ struct Rail {
 /// The route that a connection would take, ordered from best to worst.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Route {
-    /// Through an active port at this NUMA distance.
+    /// Through an active RDMA port. The value is the port's NUMA distance from this process's CPUs.
     Rail(u32),
     /// Not through any known RDMA port.
     Other,
@@ -155,8 +157,8 @@ impl Rails {
 }
 
 /// Orders a peer's endpoints for connecting. Adjacent endpoints of one provider are alternative
-/// routes to the peer, and are sorted best route first. `start_index` selects which of several equally
-/// good endpoints comes first.
+/// routes to the peer, and are sorted best route first. Equally good endpoints are rotated by
+/// `start_index`, so that a caller can use them round-robin.
 pub(crate) fn order_endpoints(endpoints: Vec<Endpoint>, start_index: usize) -> Vec<Endpoint> {
     if !has_alternative_routes(&endpoints) {
         return endpoints;
@@ -165,9 +167,9 @@ pub(crate) fn order_endpoints(endpoints: Vec<Endpoint>, start_index: usize) -> V
     sort_by_route(endpoints, start_index, |endpoint| rails.route_to(endpoint))
 }
 
-/// Sorts each run of adjacent `verbs` endpoints. Endpoints that are reached through this host's
-/// nearest ports come first, and those reached through ports that are down come last. Endpoints of
-/// other providers keep their order.
+/// Sorts each run of adjacent `verbs` endpoints by the local RDMA port that leads to them. Ports
+/// nearest to this process's CPUs (by NUMA distance) come first, and ports that are down come last.
+/// Endpoints of other providers keep their order.
 pub fn sort_nearest_first(endpoints: Vec<Endpoint>) -> Vec<Endpoint> {
     if !has_alternative_routes(&endpoints) {
         return endpoints;

@@ -1,5 +1,5 @@
-//! Encryption of posted and received operations on `shm` and `verbs` connections, using
-//! [`crate::wire::payload`].
+//! Encrypts outgoing operations and decrypts received messages on `shm` and `verbs` connections, in
+//! the format of [`crate::wire::payload`].
 
 use crate::OperationError;
 use crate::engine::QueuePair;
@@ -8,7 +8,8 @@ use crate::engine::send_queue::{Completer, Operation};
 use crate::wire::payload::{EncryptGuard, MessageBody, PayloadCipher, WriteNotice};
 
 /// Returns the number of send queue entries that a chain of operations needs once it is encrypted.
-/// A trailing WRITE needs an extra entry, for the message that announces the WRITE to the peer.
+/// Each encrypted WRITE is followed by a message with its authentication tag (a *write notice*), so
+/// a chain that ends with a WRITE needs an extra entry.
 pub(crate) fn queue_entry_count(chain: &[(Operation, Completer)]) -> u32 {
     let ends_with_write = matches!(chain.last(), Some((Operation::Write { .. }, _)));
     chain.len() as u32 + u32::from(ends_with_write)
@@ -20,7 +21,8 @@ pub(crate) fn seal(
     chain: Vec<(Operation, Completer)>,
 ) -> Result<Vec<(Operation, Completer)>, OperationError> {
     let mut encrypted_chain = Vec::with_capacity(chain.len() + 1);
-    // The latest WRITE, if no message has announced it to the peer yet.
+    // The latest WRITE's notice, until it is sent: with the SEND that follows, or in a message of
+    // its own.
     let mut pending_notice: Option<(WriteNotice, MessageBody, Completer)> = None;
     for (operation, completer) in chain {
         match operation {
@@ -92,8 +94,9 @@ fn push_write_notice(
     }
 }
 
-/// Decrypts a received message. Returns `Ok(None)` if the message only announces a WRITE and has
-/// nothing to deliver to `recv`. Fails if the message is not authentic or is out of order.
+/// Decrypts a received message. Returns `Ok(None)` if the message only carries a write notice, so
+/// that `recv` has nothing to return for it. Fails if the message is not authentic or is out of
+/// order.
 pub(crate) fn open(
     queue_pair: &QueuePair,
     cipher: &PayloadCipher,

@@ -41,7 +41,7 @@ pub enum SelectionError {
         provider: Provider,
         reason: Unavailable,
     },
-    /// The text is not an endpoint, an address or a path.
+    /// A listen address is not an endpoint, a network address or an absolute path.
     #[error(
         "invalid listen address {0:?}: expected ADDRESS:PORT (the address may be a host name or \
          auto), an absolute socket PATH, shm:PATH, tcp:ADDRESS:PORT or verbs:ADDRESS:PORT"
@@ -59,7 +59,7 @@ pub enum SelectionError {
     #[error("no listen address is usable with fabric = {fabric}: {hint}")]
     NoListenAddress {
         fabric: Fabric,
-        /// The kind of address that is missing.
+        /// Tells the operator what kind of address to add.
         hint: &'static str,
     },
 }
@@ -68,8 +68,8 @@ pub enum SelectionError {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ListenEndpoint {
     pub endpoint: Endpoint,
-    /// Whether failing to listen is an error. If not, the failure is logged and the other endpoints
-    /// are used.
+    /// Whether failing to listen on this endpoint is an error. If false, the failure is only
+    /// logged, and the endpoint is skipped.
     pub required: bool,
 }
 
@@ -141,10 +141,10 @@ impl Fabric {
         }
     }
 
-    /// Expands listen addresses into endpoints. An entry may be an endpoint, an address (for
-    /// `verbs` and `tcp`), an absolute path (for `shm`), or `auto:PORT` (one address per active
-    /// port of this host's RDMA devices). The result is sorted by provider preference. Endpoints of
-    /// one provider keep their order.
+    /// Expands listen addresses into endpoints. An entry may be an endpoint with a provider prefix,
+    /// `ADDRESS:PORT` (for both `verbs` and `tcp`), an absolute path (for `shm`), or `auto:PORT`
+    /// (the address of each active RDMA port of this host, with that port number). The result is
+    /// sorted by provider preference. Endpoints of one provider keep their order.
     pub fn listen_endpoints(
         self,
         addresses: &[String],
@@ -173,8 +173,9 @@ impl Fabric {
                         .map_err(|reason| SelectionError::Unavailable { provider, reason })?;
                     endpoints.push(ListenEndpoint::from(endpoint));
                 }
-                // `auto:PORT` found no active RDMA port. Fail even if other addresses are listed,
-                // since other hosts could not reach this process.
+                // `auto:PORT` found no active RDMA port. Fail even if other addresses (such as a
+                // socket path) are listed, since other hosts might have no way to reach this
+                // process.
                 ListenSpec::Candidates(candidates) if candidates.is_empty() => {
                     let hint = "auto:PORT expands to the active ports of RDMA devices, and this host has \
                          none: specify an ADDRESS:PORT";

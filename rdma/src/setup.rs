@@ -1,6 +1,7 @@
-//! The setup messages exchanged between the handshake and the first operation: a request, then an
-//! accept or reject. They have a fixed size, so that file descriptors can be attached to the first
-//! byte. Each message is authenticated with the session key.
+//! The setup messages, which are exchanged after the authentication handshake and before the first
+//! operation: a request, then an accept or reject. Each message is authenticated with the session
+//! key. Messages have a fixed size, so that file descriptors can be attached to the first byte. The
+//! layout, by byte offset:
 //!
 //! ```text
 //! 0 kind   1 provider   2 length of private data   3..59 private data   59 encryption (tcp)   60..64 zero
@@ -8,8 +9,8 @@
 //! ```
 //!
 //! In a request, the encryption byte is the initiator's offer ([`EncryptionOffer`]). In an accept,
-//! it states whether all later traffic is encrypted (2) or not (0). In a reject, 3 means that
-//! plaintext is not allowed. Older releases write zero and ignore the byte.
+//! the byte is 2 if the connection is encrypted and 0 if not. In a reject, 3 means that the sender
+//! requires encryption. Older releases write zero and ignore the byte.
 
 use crate::config::PRIVATE_DATA_BYTES_MAX;
 use crate::wire::{EncryptionOffer, PlainTextRejected};

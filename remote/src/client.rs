@@ -31,8 +31,8 @@ pub use hyper::{HeaderMap, Method};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum wait for a response's headers, and for each chunk of its body.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Slowest upload rate allowed for. The response timeout is extended by the time needed to send the
-/// request body at this rate.
+/// Slowest upload rate that does not time out. The response timeout is extended by the time needed
+/// to send the request body at this rate.
 const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 64 << 10;
 /// Maximum size of an XML or JSON response body. It fits a listing of 1,000 percent-encoded keys of
 /// 1,024 bytes each.

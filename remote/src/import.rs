@@ -1,12 +1,14 @@
-//! Imports a bucket from a remote while clients use it here.
+//! Imports a bucket from a remote (the source) while clients already use the local bucket.
 //!
-//! `job` copies all keys in the background. Until the import ends, `read` and `list` add what has
-//! not arrived to the responses, and `write` fetches what a change depends on.
+//! `job` copies all keys in the background. Until the import ends, `read` and `list` serve versions
+//! that have not been copied yet from the source, and `write` first copies the versions that a
+//! client's change depends on.
 //!
-//! Invariant: a key's versions are copied newest first, and are older than every version that a
-//! client wrote. If a key has any version here, its current version is therefore here too, and a hit
-//! needs no request to the source. Before a version is deleted permanently, the key's whole history
-//! is fetched and the key gets a tombstone, so nothing that was deleted can arrive later.
+//! Invariant: a key's versions are copied newest first, and sort as older than every version that a
+//! client wrote locally. So if a key has any local version, its current version is local, and
+//! reading it needs no request to the source. Before a version is deleted permanently, the key's
+//! whole history is copied and the key gets a tombstone, which blocks further copies. A deleted
+//! version therefore cannot reappear.
 
 mod attributes;
 mod control;
@@ -45,13 +47,15 @@ use tokio::sync::{Semaphore, watch};
 /// Maximum number of pulls that one gateway runs at once for waiting requests. A pull copies the
 /// missing versions of one key.
 const DEMAND_PULLS_MAX: usize = 64;
-/// Maximum number of large objects that one gateway copies ahead of the job because they were read.
+/// Maximum number of background pulls that one gateway runs at once for large objects that a client
+/// read before the job had copied them.
 const EARLY_PULLS_MAX: usize = 4;
 
-/// The bucket setting [`IMPORT_DOCUMENT`].
+/// The settings of an import, stored as JSON in the bucket setting [`IMPORT_DOCUMENT`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ImportSettings {
-    /// Identifies the current pass over the source by its start, in milliseconds since the Unix epoch.
+    /// Identifies the current pass (one full scan of the source) by its start time, in milliseconds
+    /// since the Unix epoch.
     pub pass: u64,
     pub remote: String,
     /// The bucket at the remote.
@@ -107,8 +111,8 @@ impl From<MetadataError> for ImportError {
 }
 
 impl From<ImportError> for AccessError {
-    /// Clients see a 503 whatever the cause. A 404 would look like a deletion to tools that
-    /// synchronize, and the remote's error text is for operators.
+    /// Clients see a 503 whatever the cause, because sync tools would take a 404 for a deletion.
+    /// The remote's error text is omitted, since it is meant only for operators.
     fn from(error: ImportError) -> Self {
         Self::ImportSource(match error {
             ImportError::Source(RemoteError::Status { status, .. }) => {
@@ -126,7 +130,8 @@ struct CopyId {
     bucket: BucketId,
     key: ObjectKey,
     version: VersionId,
-    /// A request must not wait for a copy that the job's rate limit slows down.
+    /// Part of the id, so that a client's request never waits for a copy that is subject to the
+    /// job's rate limit.
     is_rate_limited: bool,
 }
 
@@ -162,7 +167,8 @@ pub struct Import {
     pub is_job: bool,
 }
 
-/// Authorizes the import's own writes. None of them can commit after the link has been cut.
+/// Authorizes the import's own writes. None of them can commit after the import has ended, that is,
+/// after `IMPORT_DOCUMENT` has been removed.
 impl Authorize for Import {
     fn check(&self, config: &Config) -> Result<Bucket, AccessError> {
         let is_importing = config
@@ -201,7 +207,8 @@ impl Import {
         Ok(state.keys.first().copied().unwrap_or_default())
     }
 
-    /// Returns the state of keys and prefixes, with one query for each group and 1,000 entries.
+    /// Returns the import state of keys and prefixes. Each key is queried in its own metadata group
+    /// and each prefix in all groups, with at most `LIST_KEYS_MAX` entries per query.
     async fn state(
         &self,
         keys: &[ObjectKey],
@@ -215,7 +222,8 @@ impl Import {
                 .or_default()
                 .push(index);
         }
-        // Each query, with the indexes of its keys and the index of its first prefix.
+        // Each entry is (group, query, positions of the query's keys in `keys`, position of its
+        // first prefix in `prefixes`).
         let mut queries = Vec::new();
         for (group, indexes) in &key_indexes {
             for indexes in indexes.chunks(LIST_KEYS_MAX) {
@@ -275,7 +283,7 @@ impl Import {
         Ok(state)
     }
 
-    /// Looks up a version or delete marker here, without the source.
+    /// Looks up a version or delete marker in the local bucket, without contacting the source.
     async fn find_local(
         &self,
         key: &ObjectKey,

@@ -85,7 +85,7 @@ impl Remote {
             .collect()
     }
 
-    /// Returns the buckets that are linked to this remote.
+    /// Returns the buckets that import from or replicate to this remote.
     pub fn linked_buckets(&self, config: &Config) -> Vec<BucketName> {
         let mut bucket_names = Vec::new();
         for document_name in LINK_DOCUMENTS {

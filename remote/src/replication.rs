@@ -35,11 +35,12 @@ use tenfour_types::{BucketId, MetaGroupId, Scaled as _};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-/// Interval between polls of the queues. While no bucket is replicated, only the cleanup runs.
+/// Interval between polls of the queues. While no bucket is replicated, the queues are not polled,
+/// and only `run_queue_cleanup` runs.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the assignment of metadata groups to gateways is cached.
 const ASSIGNMENT_TTL: Duration = Duration::from_secs(3);
-/// Maximum interval between searches for the queues of buckets that are no longer replicated.
+/// Maximum interval between scans for leftover queues, whose buckets are no longer replicated.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A background task that is aborted when this is dropped.

@@ -1,4 +1,4 @@
-//! Reports disks that are out of service, with their location and the reason.
+//! Reports disks that are out of service, with each disk's directory and the reason.
 
 use std::time::Duration;
 use tenfour_metadata_client::api::cluster::{ClusterStatus, OfflineDisk};
@@ -22,8 +22,8 @@ pub fn reconcile(mut status: ClusterStatus) -> ClusterStatus {
         disk_metrics: metrics_by_node,
         ..
     } = &mut status;
-    // A node normally reports all of its disks or none. However, it omits a replacement disk whose
-    // directory is unreadable. Add such a disk to the report as unhealthy.
+    // A node normally reports all of its disks or none. The exception is a replacement disk whose
+    // directory is unreadable, which the node omits. Add such a disk to the report as unhealthy.
     for (id, map_disk) in &map.disks {
         let holds_shards = matches!(map_disk.state, DiskState::Up | DiskState::Draining);
         if let Some(reported_disks) = disks_by_node.get_mut(&map_disk.node)

@@ -59,8 +59,8 @@ pub fn to_text(status: &ClusterStatus) -> String {
     text
 }
 
-/// Returns what blocks reclaiming the space of recently deleted objects: whether the next backup is
-/// still pending, and the names of the unresponsive gateways.
+/// Returns what prevents the space of recently deleted objects from being reclaimed: whether
+/// reclamation is waiting for the next metadata backup, and the names of the unresponsive gateways.
 fn reclamation_blockers(status: &ClusterStatus) -> (bool, Vec<&str>) {
     let silent_leases = leases(status).filter(GatewayLease::is_silent);
     (

@@ -9,8 +9,8 @@ use tenfour_placement::{
 };
 use tenfour_types::{DiskId, NodeId, Shape};
 
-/// Returns the map with all currently unhealthy disks marked as lost. The real map marks a disk as
-/// lost only once its loss is certain.
+/// Returns a copy of the cluster map in which all unhealthy disks are marked as lost (`Poisoned`).
+/// The committed map marks a disk as lost only once its loss is certain.
 pub fn effective_map(status: &ClusterStatus) -> ClusterMap {
     let mut map = ClusterMap::clone(&status.map);
     for disk in status.disks.values().flatten().filter(|disk| !disk.healthy) {
@@ -31,12 +31,12 @@ fn disks_with_shards(map: &ClusterMap, node: NodeId) -> impl Iterator<Item = Dis
     disks.map(|(id, _)| *id)
 }
 
-/// Returns the nodes that are up in the map but have sent no heartbeat for longer than `max_age`.
-/// This includes a node that has just died. Just after a metadata leader change, it includes all
-/// nodes.
+/// Returns the nodes that are up in the map and may hold shards, but have sent no heartbeat for
+/// longer than `max_age`. A node that has just died is one example. Right after a metadata leader
+/// change, all nodes count as silent, because the new leader has received no heartbeats yet.
 ///
-/// If `requires_disk_report` is set, also returns the nodes that have not reported their disks. At
-/// the lowest feature level, nodes never report their disks.
+/// If `requires_disk_report` is set, also returns the nodes that have not reported their disks. Do
+/// not set it at the lowest feature level, where nodes never report their disks.
 pub fn silent_nodes(
     status: &ClusterStatus,
     max_age: Duration,

@@ -8,20 +8,20 @@ use tenfour_metadata_client::api::index::{IMPORT_DOCUMENT, IMPORT_PROGRESS_GROUP
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
 use tenfour_types::BucketName;
 
-/// An unfinished import without a checkpoint for this long is not running. It exceeds the time
-/// after which another gateway takes over from a dead one.
+/// An unfinished import that has saved no checkpoint for this long is reported as interrupted. This
+/// is longer than it takes another gateway to take over the import from a dead gateway.
 const STALLED_AFTER_MS: u64 = 90_000;
 
 #[derive(Clone, Debug)]
 pub struct ImportStatus {
     pub bucket: BucketName,
-    /// `REMOTE/BUCKET`.
+    /// The source bucket, formatted as `REMOTE/BUCKET`.
     pub source: String,
     pub progress: ImportProgress,
 }
 
-/// Returns the imports in the cached configuration, sorted by bucket. If the progress of one cannot
-/// be read, that is its error.
+/// Returns the imports in the cached configuration, sorted by bucket. If an import's progress
+/// cannot be read, the failure is reported in its `progress.error`.
 pub async fn fetch(metadata: &Metadata) -> Vec<ImportStatus> {
     let config = &metadata.config();
     let bucket_ids = config.buckets_with_document(IMPORT_DOCUMENT);
@@ -110,7 +110,7 @@ impl ImportStatus {
         }
     }
 
-    /// Describes what needs an operator's attention.
+    /// Describes the problem that needs an operator's attention, if there is one.
     pub fn problem(&self) -> Option<String> {
         let (bucket, failed_keys) = (&self.bucket, self.progress.failed_keys);
         let vanished_versions = self.vanished_versions();
@@ -125,7 +125,8 @@ impl ImportStatus {
         self.progress.done_bytes.max(self.progress.copied.bytes)
     }
 
-    /// Estimates from the bytes that are left or, while none are received, from the versions.
+    /// Estimates the remaining time from the byte rate or, if that is zero, from the version rate.
+    /// Returns `None` unless the source has been fully counted and the import is copying.
     pub fn seconds_left(&self) -> Option<u64> {
         let ImportProgress {
             counted,
@@ -147,7 +148,7 @@ impl ImportStatus {
             .filter(|_| counted.is_done && self.state() == "copying")
     }
 
-    /// Returns the share of the bytes that is done, once the source has been counted.
+    /// Returns the percentage of bytes copied, or `None` until the source has been fully counted.
     pub fn percent(&self) -> Option<u64> {
         let ImportProgress {
             counted, copied, ..

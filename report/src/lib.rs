@@ -2,9 +2,9 @@
 //! exporter and the gateway's console. Also implements operator actions on nodes, with their safety
 //! checks.
 //!
-//! Start at [`model`], which collects the health model that all of these tools display. [`verdict`]
-//! rates the health, [`overview`] adds the rest of the cluster's status, and [`node_actions`] has
-//! the operator actions.
+//! Start reading at [`model`], which collects the health data that all of these tools display.
+//! [`verdict`] rates that health, [`overview`] adds the rest of the cluster's status, and
+//! [`node_actions`] implements the operator actions.
 
 pub mod backups;
 pub mod disks;
@@ -45,7 +45,7 @@ pub enum ReportError {
     /// The metadata service is unreachable, or rejected the request.
     #[error(transparent)]
     Metadata(#[from] MetadataError),
-    /// The response has an unexpected type.
+    /// The response has an unexpected type. The string names the service that sent it.
     #[error("unexpected response type from {0}")]
     UnexpectedResponse(String),
 }

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::cluster::{GroupMove, Locations};
 
-/// Returns the groups' locations, or `None` if every replica hosts all groups.
+/// Returns the replicas that host each metadata group, or `None` if every replica hosts all groups.
 pub async fn fetch(metadata: &Metadata) -> Result<Option<Locations>, ReportError> {
     Ok(metadata.locations().await?)
 }

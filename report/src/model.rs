@@ -1,9 +1,9 @@
 //! The health model. `tenfour status` (text, JSON and `--check`), the console and the exporter all
 //! render one [`Health`].
 //!
-//! The model counts only what is confirmed. A node without a recent heartbeat counts as down even
-//! before the failure detector marks it down. A metadata group counts as available only after it
-//! has served a linearizable read.
+//! The model treats something as healthy only if that is confirmed. A node without a recent
+//! heartbeat counts as down even before the failure detector marks it down. A metadata group counts
+//! as available only after it has served a linearizable read.
 
 use crate::health::{effective_map, silent_nodes};
 use crate::imports::{self, ImportStatus};
@@ -27,8 +27,8 @@ const HEARTBEAT_POLL_INTERVAL: Duration = Duration::from_millis(NODE_HEARTBEAT_M
 /// Time limits for collecting a [`Health`].
 #[derive(Clone, Copy, Debug)]
 pub struct TimeBudget {
-    /// A node counts as silent unless it has a heartbeat that is at most this old when the
-    /// collection starts, or sends one during the collection.
+    /// Maximum age of a node's last heartbeat when the collection starts. A node with an older
+    /// heartbeat counts as silent, unless it sends a new one during the collection.
     pub max_heartbeat_age: Duration,
     /// How long to wait for a recent heartbeat from every node, and for a response from every
     /// metadata group.
@@ -62,8 +62,8 @@ impl TimeBudget {
         }
     }
 
-    /// Limits for periodic polling. They accept heartbeats that have already arrived, so a healthy
-    /// cluster is reported without waiting.
+    /// Limits for periodic polling. Recent heartbeats from before the collection count, so a
+    /// healthy cluster is reported without waiting for new ones.
     pub fn polling() -> Self {
         Self {
             max_heartbeat_age: Duration::from_millis(2 * NODE_HEARTBEAT_MS).scaled(),
@@ -77,7 +77,7 @@ impl TimeBudget {
 /// The state of a cluster at one moment. [`Verdict`](crate::verdict::Verdict) rates it.
 #[derive(Clone, Debug)]
 pub struct Health {
-    /// Group 0's view of the nodes, disks and gateways.
+    /// The nodes, disks and gateways, as seen by metadata group 0.
     pub status: ClusterStatus,
     /// Nodes that are up in the map, but sent no heartbeat in time.
     pub silent_nodes: BTreeSet<NodeId>,
@@ -93,7 +93,7 @@ pub struct Health {
     pub tolerance: Option<Tolerance>,
     /// Status of the metadata replicas.
     pub metadata: MetadataStatus,
-    /// Metadata groups that served no read in time.
+    /// Metadata groups that did not serve a read before the timeout.
     pub unavailable_groups: Vec<MetaGroupId>,
     /// Undelivered events, by notification target.
     pub event_backlogs: BTreeMap<String, Backlog>,
@@ -103,7 +103,7 @@ pub struct Health {
 }
 
 impl Health {
-    /// Queries the cluster. Fails if group 0 is unavailable.
+    /// Queries the cluster. Fails if metadata group 0 is unavailable.
     pub async fn collect(metadata: &Metadata, budget: TimeBudget) -> Result<Self, ReportError> {
         let groups = metadata.index_groups();
         let (
@@ -162,8 +162,8 @@ impl Health {
         Ok(health.with_stripes(stripes))
     }
 
-    /// Returns the health of a cluster, assuming that no shard is misplaced and that no stripe is
-    /// wider than the current shape.
+    /// Returns the health of a cluster, assuming that no shard is misplaced and that no stored
+    /// stripe is wider than the shape used for new stripes.
     pub fn new(
         status: ClusterStatus,
         silent_nodes: BTreeSet<NodeId>,
@@ -218,7 +218,7 @@ impl Health {
         }
     }
 
-    /// Whether a node that is up in the map has been silent for too long.
+    /// Whether a node is suspected to be down: it is up in the map, but its heartbeats are overdue.
     pub fn is_suspected(&self, node: NodeId) -> bool {
         self.silent_nodes.contains(&node) || self.status.suspected_nodes.contains(&node)
     }
@@ -249,7 +249,7 @@ async fn wait_for_heartbeats(
 ) -> Result<(ClusterStatus, BTreeSet<NodeId>), ReportError> {
     let start_time = Instant::now();
     loop {
-        // Measure the time before the query, so that a slow response cannot make an old heartbeat
+        // Read the clock before the query, so that a slow response cannot make an old heartbeat
         // count as recent.
         let elapsed = start_time.elapsed();
         let status = cluster_status(metadata).await?;

@@ -201,7 +201,7 @@ pub async fn replace(
     ))
 }
 
-/// Returns a node to service. The node must have been marked out, and its disks must be intact.
+/// Returns a node that was marked out to service. Its disks must still be intact.
 pub async fn return_to_service(
     metadata: &Metadata,
     node: NodeId,
@@ -262,8 +262,8 @@ pub async fn declare_lost(
     ))
 }
 
-/// Closes a node to new shards, in preparation for its removal. Fails if a placement group still
-/// uses the node. Returns the node's disks.
+/// Stops a node from accepting new shards, in preparation for its removal. Fails if a placement
+/// group still uses the node. Returns the node's disks.
 pub async fn close(metadata: &Metadata, node: NodeId) -> Result<Vec<DiskId>, NodeActionError> {
     let node_number = node.0;
     let map = metadata.refresh_map().await?;
@@ -293,8 +293,8 @@ pub async fn close(metadata: &Metadata, node: NodeId) -> Result<Vec<DiskId>, Nod
     Ok(disks)
 }
 
-/// Fails if these disks hold misplaced shards. A disk receives misplaced shards when their assigned
-/// node is briefly down.
+/// Fails if these disks hold misplaced shards, that is, shards that were written here because the
+/// node of their assigned disk was briefly down.
 pub async fn ensure_no_misplaced_shards(
     metadata: &Metadata,
     node: NodeId,
@@ -333,8 +333,8 @@ pub async fn remove(metadata: &Metadata, node: NodeId) -> Result<String, NodeAct
     remove_closed(metadata, node).await
 }
 
-/// Whether a node's slots are moving to other nodes. False for a node that is merely down, since it
-/// is expected to return.
+/// Whether a node's placement group slots are being reassigned to other nodes. False for a node
+/// that is merely down, since it is expected to return.
 pub fn is_leaving(map: &ClusterMap, node: NodeId) -> bool {
     map.nodes
         .get(&node)
@@ -364,7 +364,8 @@ pub fn node_disks(map: &ClusterMap, node: NodeId) -> Vec<DiskId> {
         .collect()
 }
 
-/// Returns the number of slots that have not started moving yet.
+/// Returns the number of placement group slots that must move to another disk but have not started
+/// moving yet.
 pub fn pending_slots(map: &ClusterMap) -> usize {
     next_moves(map, 0).remaining
 }

@@ -41,7 +41,7 @@ pub struct Overview {
     pub lifecycle: LifecycleProgress,
     /// Progress of rebalancing.
     pub remaining_moves: RemainingMoves,
-    /// The metadata group split in progress, if any.
+    /// Metadata group splits, including the one in progress, if any.
     pub splits: Splits,
     /// The replicas that host each metadata group. `None` means that every replica hosts every
     /// group.
@@ -97,7 +97,7 @@ impl Overview {
         })
     }
 
-    /// Returns the machine-readable form.
+    /// Returns the overview as JSON.
     pub fn as_json(&self) -> Value {
         let Health {
             status,
@@ -153,7 +153,7 @@ impl Overview {
         })
     }
 
-    /// Returns the machine-readable form of one node and its disks.
+    /// Returns one node and its disks as JSON.
     pub fn node_json(&self, id: NodeId, node: &Node) -> Value {
         let (status, map) = (&self.health.status, &self.health.status.map);
         let disks = map.disks.iter().filter(|(_, disk)| disk.node == id);

@@ -12,14 +12,15 @@ use tenfour_placement::{ClusterMap, DiskState, next_moves};
 use tenfour_types::NodeId;
 use tenfour_types::limits::TOTAL_SHARDS;
 
-/// The placement group slots that still have to move, and the rate at which they move.
+/// The placement group slots that still have to move to another disk, and the rebalancing rate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RemainingMoves {
     /// Slots whose shards are being moved.
     pub moving_slots: usize,
     /// Slots that have not started moving.
     pub waiting_slots: usize,
-    /// Upper estimate of the bytes left to move, based on the average slot size.
+    /// Estimate of the bytes left to move, based on the average slot size. It errs on the high
+    /// side, because a slot that is partly moved counts in full.
     pub bytes: u64,
     /// The configured rate limit and the measured rate.
     pub rates: Rebalancing,
@@ -31,7 +32,8 @@ impl RemainingMoves {
         Self::build(metadata, map, None).await
     }
 
-    /// Like `fetch`, but uses `total_bytes` instead of scanning the stripes.
+    /// Like `fetch`, but takes the cluster's stored bytes from `total_bytes` instead of scanning
+    /// the stripes.
     pub async fn estimate(
         metadata: &Metadata,
         map: &ClusterMap,
@@ -93,7 +95,7 @@ impl RemainingMoves {
         )
     }
 
-    /// Returns the machine-readable form.
+    /// Returns the rebalancing progress as JSON.
     pub fn as_json(&self) -> serde_json::Value {
         json!({
             "slots_moving": self.moving_slots, "slots_waiting": self.waiting_slots, "bytes_left": self.bytes,

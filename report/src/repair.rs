@@ -69,7 +69,8 @@ pub fn to_text(status: &ClusterStatus) -> String {
         .collect();
     let activity = match total.shards_left {
         0 if down_nodes.is_empty() => "nothing to do".to_owned(),
-        // A node that is down keeps its slots, so nothing is rebuilt for it yet.
+        // A node that is down keeps its placement group slots, so its shards are not rebuilt until
+        // it is marked out.
         0 => format!(
             "waiting for {} to return or be marked out",
             down_nodes.join(", ")
@@ -86,7 +87,7 @@ pub fn to_text(status: &ClusterStatus) -> String {
     )
 }
 
-/// Returns the machine-readable form.
+/// Returns the repair progress as JSON.
 pub fn as_json(total: &RepairProgress) -> Value {
     json!({
         "shards_left": total.shards_left, "shards_rebuilt": total.shards_rebuilt, "bytes_rebuilt": total.bytes_rebuilt,

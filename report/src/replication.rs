@@ -1,4 +1,4 @@
-//! Reports how far each replicated bucket's destination is behind.
+//! Reports the replication lag of each replicated bucket.
 
 use crate::ReportError;
 use crate::units::{ByteSize, format_elapsed, now_ms};
@@ -10,7 +10,8 @@ use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_metadata_client::api::index::replication::{BacklogView, DOCUMENT_NAME, TaskCount};
 use tenfour_types::BucketId;
 
-/// Age of a pending change at which `status` warns. The alert `TenfourReplicationBehind` uses it too.
+/// `tenfour status` warns when a pending change is older than this. The alert
+/// `TenfourReplicationBehind` uses the same threshold.
 const LATE_SECONDS: u64 = 900;
 
 /// A bucket's replication queue, summed over the metadata groups.
@@ -20,7 +21,8 @@ pub struct BucketReplication {
     pub failed: TaskCount,
     /// Age of the oldest pending change; 0 if there is none.
     pub oldest_pending_seconds: u64,
-    /// Whether existing versions are still being queued, so that `pending` is incomplete.
+    /// Whether the scan that queues the bucket's existing versions is still running. If so,
+    /// `pending` is incomplete.
     pub is_scanning: bool,
     /// Why the destination is not accepting versions; empty if it is.
     pub error: String,
@@ -29,7 +31,8 @@ pub struct BucketReplication {
 /// The replicated buckets, by name.
 pub type Replication = BTreeMap<String, BucketReplication>;
 
-/// Queries the metadata groups, unless no bucket is replicated.
+/// Returns the replication queue of each replicated bucket. Queries the metadata groups only if
+/// there is such a bucket.
 pub async fn fetch(metadata: &Metadata) -> Result<Replication, ReportError> {
     let config = metadata.refresh_config().await?;
     let bucket_ids = config.buckets_with_document(DOCUMENT_NAME);
@@ -56,7 +59,8 @@ pub async fn fetch(metadata: &Metadata) -> Result<Replication, ReportError> {
         .collect())
 }
 
-/// Returns the id of the scan that a bucket's configuration asks for.
+/// Returns the id of the scan of existing versions that the bucket's replication configuration
+/// requests, or 0 if there is none.
 fn requested_scan_id(settings: &BucketSettings) -> u64 {
     let text = settings.documents.get(DOCUMENT_NAME);
     let document = text.and_then(|text| serde_json::from_str::<Value>(text).ok());
@@ -70,7 +74,8 @@ impl BucketReplication {
         let oldest_ms = views.iter().filter_map(|view| view.oldest_pending_ms).min();
         let mut total = Self {
             oldest_pending_seconds: now_ms.saturating_sub(oldest_ms.unwrap_or(now_ms)) / 1000,
-            // A group gets its backlog with the first step of its scan, at the latest.
+            // A group creates the bucket's backlog no later than the first step of its scan, so a
+            // group without a backlog has not started scanning.
             is_scanning: views.len() < group_count,
             ..Self::default()
         };

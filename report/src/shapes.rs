@@ -30,7 +30,8 @@ impl Shapes {
         }
     }
 
-    /// Returns the shapes for the worst case, in which some stored stripes are 10+4.
+    /// Returns the shapes to assume if the stored stripes could not be counted: some may have the
+    /// widest shape, 10+4.
     pub fn unknown(map: &ClusterMap) -> Self {
         let current = map.shape();
         Self {
@@ -78,7 +79,7 @@ impl Shapes {
         )
     }
 
-    /// Returns the machine-readable form.
+    /// Returns the current shape and the number of wider stripes as JSON.
     pub fn as_json(&self, map: &ClusterMap) -> Value {
         json!({
             "data_shards": self.current.data_shards(),

@@ -158,7 +158,7 @@ pub fn to_text(status: &ClusterStatus) -> String {
     )
 }
 
-/// Returns the machine-readable form.
+/// Returns the cluster's space usage as JSON.
 pub fn as_json(status: &ClusterStatus) -> Value {
     let (usage, object_space) = (SpaceUsage::for_cluster(status), object_bytes_left(status));
     json!({

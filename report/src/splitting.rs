@@ -43,7 +43,7 @@ pub fn to_text(splits: &Splits) -> Option<String> {
     ))
 }
 
-/// Returns the machine-readable form.
+/// Returns the split in progress and the split threshold as JSON.
 pub fn as_json(splits: &Splits) -> Value {
     let split_json = splits.current.as_ref().map(|split| {
         let phase = match split.phase {
@@ -56,8 +56,8 @@ pub fn as_json(splits: &Splits) -> Value {
     json!({ "current": split_json, "objects_max": splits.objects_max })
 }
 
-/// Returns each group's object count, or an empty map while the initial count of bucket usage is
-/// still running.
+/// Returns each metadata group's object count, or an empty map while any group is still computing
+/// its initial bucket usage counters.
 pub async fn object_counts(metadata: &Metadata) -> Result<BTreeMap<MetaGroupId, u64>, ReportError> {
     let config = metadata.refresh_config().await?;
     let buckets: Vec<BucketId> = config.buckets.values().map(|bucket| bucket.id).collect();

@@ -10,14 +10,14 @@ use tenfour_placement::{ClusterMap, Tolerance};
 use tenfour_types::{DiskId, MetaGroupId, Scaled, StripeId, StripeRow};
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// Rows per query, which is the maximum for one response. That many rows take at most about 1.5 MB,
-/// well within the message limit of 4 MiB.
+/// Rows per query, set to the most that one response may hold. That many rows take at most about
+/// 1.5 MB, well within the message limit of 4 MiB.
 const ROWS_PER_QUERY: u32 = STRIPES_MAX as u32;
 /// Time after which `stored_bytes` stops scanning and returns a partial sum.
 const STORED_BYTES_SCAN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns all stripes in id order. After a metadata group split, a stripe may have a row in both
-/// groups; these rows are merged.
+/// the parent and the child group; such rows are merged by adding their `live_bytes`.
 pub async fn all_stripes(metadata: &Metadata) -> Result<Vec<StripeRow>, ReportError> {
     let mut rows = Vec::new();
     for group in metadata.index_groups() {
@@ -142,7 +142,7 @@ pub(crate) async fn is_responsive(
 /// Redundancy statistics of a cluster's stripes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StripeRedundancy {
-    /// Number of stripes scanned, or `None` unless the whole table was scanned.
+    /// Total number of stripes. `None` if the stripe table was not scanned in full.
     pub scanned_count: Option<u64>,
     /// Stripes with a missing or misplaced shard.
     pub degraded_count: u64,

@@ -124,7 +124,8 @@ impl<'de> Deserialize<'de> for ByteSize {
     }
 }
 
-/// A duration. It defaults to ten minutes, the default interval between metadata backups.
+/// A duration, parsed from text such as `90s` or `7d`. It defaults to ten minutes, the default
+/// interval between metadata backups.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Period(pub Duration);
 
@@ -134,8 +135,8 @@ impl Default for Period {
     }
 }
 
-/// The units used to format a period, with their length in milliseconds, largest first. Every
-/// release can parse these units.
+/// The units used to format a period, with their length in milliseconds, largest first. Older
+/// releases can parse these spellings too.
 const PERIOD_UNITS: [(&str, u64); 4] = [
     ("days", 86_400_000),
     ("h", 3_600_000),

@@ -18,7 +18,7 @@ pub struct BucketUsageReport {
 }
 
 /// Returns the usage of all buckets, or only of the named one, sorted by name. Returns `None` while
-/// the initial count of usage is still running.
+/// the metadata groups are still computing their initial usage counters.
 pub async fn fetch(
     metadata: &Metadata,
     config: &Arc<Config>,

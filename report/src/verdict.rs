@@ -51,7 +51,7 @@ pub struct Verdict {
     pub state: State,
     /// The text of the worst finding.
     pub summary: String,
-    /// The other findings, worst first.
+    /// The texts of the findings other than `summary`, worst first.
     pub findings: Vec<String>,
     /// One line for each disk, node, gateway or event target that needs attention.
     pub details: Vec<String>,
@@ -99,7 +99,7 @@ impl Verdict {
         }
     }
 
-    /// Returns the machine-readable form.
+    /// Returns the verdict as JSON.
     pub fn as_json(&self) -> Value {
         let notes: Vec<String> = self
             .findings
@@ -383,8 +383,9 @@ fn check_stripes(health: &Health) -> Option<Finding> {
              than reported.";
         return Some((State::Warning, text.to_owned()));
     }
-    // Repair's `shards_left` also counts intact shards that are only being moved. Report that count
-    // only when no shard is moving, because it then covers only missing or damaged shards.
+    // Repair's `shards_left` also counts intact shards that are only being moved to another disk.
+    // Report it only if no stripe or placement group is degraded: then no shard is moving, and it
+    // counts only missing or damaged shards.
     let is_no_shard_moving = health.stripes.degraded_count == 0
         && health.effective_map.groups_at_full_width() == health.effective_map.groups.len();
     let shards_left = repair::sum(&health.status).shards_left;
@@ -395,7 +396,8 @@ fn check_stripes(health: &Health) -> Option<Finding> {
     (is_no_shard_moving && shards_left > 0).then_some((State::Warning, text))
 }
 
-/// Reports stripes that have too many shards to survive the intended number of node losses.
+/// Reports stored stripes that are wider than the current shape, and so may not survive the
+/// intended number of node losses.
 fn check_shapes(Health { shapes, .. }: &Health) -> Option<Finding> {
     let shape = shapes.current;
     let text = match shapes.wider_stripes {

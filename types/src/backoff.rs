@@ -14,7 +14,8 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// Creates a backoff whose delay limit doubles from `initial_delay` up to `max_delay`.
+    /// Creates a backoff whose upper bound on the delay doubles from `initial_delay` up to
+    /// `max_delay`.
     pub const fn new(initial_delay: Duration, max_delay: Duration) -> Self {
         Self {
             initial_delay,
@@ -23,8 +24,8 @@ impl Backoff {
         }
     }
 
-    /// Returns the next delay, which is between 50 % and 100 % of the current limit, and then
-    /// doubles the limit. `random` must be uniformly distributed.
+    /// Returns a delay between 50 % and 100 % of the current upper bound, and then doubles the
+    /// bound. `random` must be uniformly distributed.
     pub fn next_delay(&mut self, random: u32) -> Duration {
         let limit: Duration = self.current_limit;
         self.current_limit = (limit * 2).min(self.max_delay);

@@ -28,12 +28,13 @@ pub enum Bug {
     NoCommandDeduplication,
     /// A commit made with a stale cluster map epoch is accepted instead of rejected.
     NoEpochCheck,
-    /// A buffer granted to a node is reused while the node can still write to it.
+    /// A buffer is reused while a node still has RDMA write access to it.
     BufferReuse,
     /// Garbage collection treats a stripe as abandoned if it is not committed within half a second.
     GcByTimeout,
-    /// Repair verifies a shard's copy on its assigned disk, then clears the placement override.
-    /// Garbage collection may delete the copy between the two steps.
+    /// Repair verifies that a shard is on the disk that its placement group assigns, and then
+    /// clears the override that points to another disk. Garbage collection may delete the verified
+    /// copy between the two steps.
     VerifiedCopyNotPinned,
     /// An object's size is subtracted twice from its stripe's live bytes, so the stripe is freed
     /// while other objects still use it.
@@ -61,21 +62,21 @@ pub enum Bug {
     LastPackageFlagNotAuthenticated,
     /// A metadata replica stays in service after the core task of one of its Raft groups has died.
     DeadRaftCoreIgnored,
-    /// A reader mistakes a lost data shard of a shortened stripe for an omitted shard, and returns
-    /// zeros.
+    /// In a stripe with fewer than 10 data shards, a reader mistakes a lost data shard for one that
+    /// the stripe omits, and returns zeros.
     LostShardIsZero,
     /// A batched lookup omits missing keys from its response, so that the following keys get the
     /// objects of other keys.
     BatchOmitsMissingKeys,
-    /// The memory of an object that was loaded for one-sided reads is reused for another object
-    /// while clients still read that memory.
+    /// The gateway's in-memory copy of an object is reused for another object while clients still
+    /// read that memory with one-sided RDMA READs.
     LoadedCopyReused,
     /// An object handle stays open after its user has lost permission to read the object.
     HandleOutlivesRight,
-    /// In a direct read, a node sends a chunk without verifying its blocks.
+    /// In a direct read, a node sends a chunk to the client without verifying the block CRCs.
     DirectReadUnverified,
-    /// In a direct read, a client has a chunk reassigned without revoking the grant of the chunk's
-    /// original node.
+    /// In a direct read, a client asks for a chunk to be sent by another process without first
+    /// revoking the original node's write access to the buffer.
     DirectGrantNotRevoked,
 }
 

@@ -51,8 +51,8 @@ pub trait Wire: Serialize + DeserializeOwned {
         Self::from_body(version, body).ok_or(malformed_error)
     }
 
-    /// Decodes a body of the given version. Types whose format has changed override this to migrate
-    /// older versions.
+    /// Decodes the bytes that follow the format version byte. Types whose format has changed
+    /// override this to migrate older format versions.
     fn from_body(_version: u8, body: &[u8]) -> Option<Self> {
         match postcard::take_from_bytes(body) {
             Ok((value, [])) => Some(value),

@@ -10,8 +10,8 @@ use crate::{NodeId, Remote, Wire};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// Time within which a node may start writing a chunk to a dynamically connected (DC) target. It is
-/// measured from the node's report that the chunk is ready.
+/// Time within which a node may start writing a chunk to a client's dynamically connected (DC) RDMA
+/// target. It starts when the node reports to the gateway that the chunk is ready.
 pub const READY_LEASE: Duration = Duration::from_secs(1);
 /// Time after which a node aborts a write to a DC target.
 pub const DC_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -20,7 +20,7 @@ pub const NODE_ENDPOINTS_MAX: usize = 16;
 
 const TICKET_CONTEXT: &str = "tenfour direct read ticket v1";
 
-/// Allows a client to connect to the nodes' client listeners, and nothing else. A node accepts no
+/// A credential that only allows a client to connect to nodes for direct reads. A node accepts no
 /// requests on such a connection, and sends only the chunks that a gateway requests for the
 /// ticket's session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -52,7 +52,7 @@ impl Ticket {
     /// Whether the ticket was issued with `cluster_key` and has not expired.
     pub fn is_valid(&self, cluster_key: &[u8; 32], now_s: u64) -> bool {
         let expected = Self::issue(cluster_key, self.session, self.expires_s);
-        // `Hash` compares in constant time.
+        // Compare as `blake3::Hash`, whose equality check takes constant time.
         blake3::Hash::from_bytes(self.mac) == expected.mac && now_s < self.expires_s
     }
 }
@@ -70,7 +70,7 @@ impl Wire for Admission {
     const NAME: &'static str = "direct read admission";
 }
 
-/// A gateway's offer of direct reads to a session.
+/// Tells a client that its session may use direct reads. Sent by the gateway.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Offer {
     pub ticket: Ticket,
@@ -78,10 +78,10 @@ pub struct Offer {
     pub min_bytes: u64,
 }
 
-/// How a node can reach clients.
+/// The ways in which a node can deliver data directly to clients.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ClientAccess {
-    /// The advertised endpoints of the node's client listeners.
+    /// The advertised endpoints on which the node accepts connections from clients.
     pub endpoints: Vec<String>,
     /// Whether the node writes to dynamically connected (DC) targets.
     pub serves_dc_targets: bool,
@@ -97,7 +97,7 @@ pub struct Chunk {
     pub node: Option<NodeId>,
 }
 
-/// The client's grant for one [`Chunk`].
+/// The RDMA write access that a client grants for one [`Chunk`] of its buffer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ChunkGrant {
     /// A grant on the connection to the gateway.
@@ -120,7 +120,8 @@ pub struct Delivery {
     pub shard: ShardRef,
     /// Length of the shard's whole payload.
     pub shard_bytes: u32,
-    /// Offset of the chunk in the payload. Unlike a fetch, a chunk need not be aligned.
+    /// Offset of the chunk in the payload. Unlike the offset of a shard fetch, it need not be
+    /// aligned to a CRC block.
     pub offset: u32,
     pub bytes: u32,
     pub destination: Destination,
@@ -130,15 +131,15 @@ pub struct Delivery {
 /// The client memory that receives a chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Destination {
-    /// Memory granted by a native protocol client. The client revokes the grant if the node is too
-    /// slow.
+    /// Memory of a native protocol client that is connected to the node. The client revokes the
+    /// node's write access if the node is too slow.
     Connection {
         session: u64,
         connection: u64,
         remote: Remote,
     },
-    /// Memory behind a DC target. The memory's key cannot be revoked, so the node first reports
-    /// that the chunk is ready, and writes only after receiving
+    /// Memory that is reached through a DC target. Its remote key cannot be revoked, so the node
+    /// first reports to the gateway that the chunk is ready, and writes only after receiving
     /// [`crate::shard_service::ToNode::StartWrite`].
     DcTarget(DcMemory),
 }

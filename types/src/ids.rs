@@ -46,7 +46,8 @@ number_id!(
     Epoch(u64), "e"
 );
 number_id!(
-    /// A gateway's lease, within which its stripes and commands are numbered.
+    /// A gateway's session with the metadata service. The gateway's stripes and commands are
+    /// numbered within its lease.
     LeaseId(u64), "l"
 );
 number_id!(
@@ -55,8 +56,8 @@ number_id!(
 );
 number_id!(
     /// The version of the configuration (buckets and users) that requests are authorized against.
-    /// Each new version is committed in group 0, and then as a fence entry in every other metadata
-    /// group.
+    /// Each new version is committed in metadata group 0, and then announced to every other
+    /// metadata group by an entry in that group's Raft log (a fence).
     ConfigVersion(u64), "c"
 );
 
@@ -124,11 +125,11 @@ impl fmt::Debug for ShardIndex {
     }
 }
 
-/// A stripe's permanent id: its metadata group, the lease that wrote it, and a counter within that
-/// lease.
+/// A stripe's permanent id: its metadata group, the lease of the gateway that wrote the stripe, and
+/// a counter within that lease.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct StripeId {
-    /// The metadata group that stores the stripe's row.
+    /// The metadata group to which the stripe's row in the stripe table was first committed.
     pub meta_group: MetaGroupId,
     /// The lease of the gateway that wrote the stripe. Only the low 48 bits are stored.
     pub lease: LeaseId,
@@ -137,8 +138,8 @@ pub struct StripeId {
 }
 
 impl MetaGroupId {
-    /// Reserved group id that marks the stripes of metadata backups. These stripes have no stripe
-    /// rows.
+    /// Reserved group id that marks the stripes of metadata backups. These stripes have no rows in
+    /// the stripe table.
     pub const BACKUPS: Self = Self(u16::MAX);
 }
 
@@ -146,9 +147,9 @@ impl StripeId {
     /// Length of [`StripeId::to_bytes`].
     pub const BYTES: usize = 16;
 
-    /// Whether the stripe belongs to a metadata backup. A backup stripe has no stripe row, so it
-    /// can be found only by scanning the disks. Only backup retention deletes such a stripe;
-    /// garbage collection, repair and stripe table checks ignore it.
+    /// Whether the stripe belongs to a metadata backup. A backup stripe has no row in the stripe
+    /// table, so it can be found only by scanning the disks. It is deleted only when its backup
+    /// expires; garbage collection, repair and stripe table checks ignore it.
     pub fn is_backup(self) -> bool {
         self.meta_group == MetaGroupId::BACKUPS
     }

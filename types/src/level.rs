@@ -42,7 +42,7 @@ impl Level {
         Self(PROCESS_MAX_LEVEL.load(Ordering::Relaxed))
     }
 
-    /// Makes `self` the newest level that this process supports, so that the process behaves like
+    /// Sets the newest level that this process supports to `self`, so that the process behaves like
     /// an older release.
     pub fn set_process_max(self) {
         PROCESS_MAX_LEVEL.store(
@@ -79,7 +79,8 @@ pub const VERIFY_AT_READER_LEVEL: Level = Level(3);
 /// ([`ToNode::Reconstruct`](crate::shard_service::ToNode::Reconstruct)).
 pub const REMOTE_RECONSTRUCTION_LEVEL: Level = Level(3);
 
-/// From this level on, objects have attributes and buckets may be versioned.
+/// From this level on, object versions can have attributes (such as tags) and buckets may be
+/// versioned.
 pub const OBJECT_VERSIONING_LEVEL: Level = Level(3);
 
 /// From this level on, checkpoints of a disk's shard index include the segment headers. An older
@@ -100,8 +101,8 @@ pub const LARGE_RESPONSES_LEVEL: Level = Level(3);
 /// longer has to fit into one message.
 pub const MANY_PLACEMENT_GROUPS_LEVEL: Level = LARGE_RESPONSES_LEVEL;
 
-/// From this level on, a metadata group may run on a subset of the replicas, and may move to other
-/// replicas.
+/// From this level on, a metadata group may run on a subset of the metadata servers, and may move
+/// to other servers.
 pub const MOVABLE_GROUPS_LEVEL: Level = Level(3);
 
 /// From this level on, nodes store the cluster's [`Topology`](crate::shard_service::Topology) on
@@ -115,23 +116,23 @@ pub const ENCRYPT_IN_PLACE_LEVEL: Level = Level(4);
 /// message. It is distributed entry by entry, and its size is limited per owner.
 pub const CONFIG_ENTRIES_LEVEL: Level = Level(4);
 
-/// From this level on, stripes may be shortened ([`Shape`](crate::Shape)). Writers need not check
-/// this level, because below it the cluster map allows only 10+4.
+/// From this level on, stripes may have fewer than 10 data shards ([`Shape`](crate::Shape)).
+/// Writers need not check this level, because below it the cluster map allows only 10+4.
 pub const SHORTENED_STRIPES: Level = Level(4);
 
 /// From this level on, a gateway may look up many objects with one query, and fetch from many
 /// shards with one message ([`ToNode::FetchMany`](crate::shard_service::ToNode::FetchMany)).
 pub const BATCHED_READS_LEVEL: Level = Level(4);
 
-/// From this level on, buckets may be linked to other S3 stores, and versions may keep the ids that
-/// such a store assigned ([`ForeignId`](crate::ForeignId)).
+/// From this level on, buckets may be replicated to or imported from other S3 stores, and object
+/// versions may keep the ids that such a store assigned ([`ForeignId`](crate::ForeignId)).
 pub const REMOTES_LEVEL: Level = Level(4);
 
 /// From this level on, gateways may instruct nodes to write directly to clients
 /// ([`crate::direct`]).
 pub const DIRECT_READS_LEVEL: Level = Level(4);
 
-/// The number of variants that a sent or stored enum had at each released level, starting with
+/// The number of variants of a serialized enum at each released feature level, starting with
 /// [`Level::FIRST`].
 #[derive(Clone, Copy, Debug)]
 pub struct VariantCounts(&'static [u32]);
@@ -146,7 +147,7 @@ pub const INDEX_COMMAND_COUNTS: VariantCounts = VariantCounts(&[9, 10, 21]);
 pub const INDEX_QUERY_COUNTS: VariantCounts = VariantCounts(&[9, 13, 22]);
 
 impl VariantCounts {
-    /// Returns the level that introduced a value's variant.
+    /// Returns the feature level that introduced the enum variant of `value`.
     pub fn level_of(self, value: &impl Serialize) -> Level {
         let variant = variant_index(value);
         let earlier_level_count = self.0.iter().filter(|count| variant >= **count).count();

@@ -5,8 +5,8 @@
 //! stripe's shards. [`record`] is a shard's layout on disk, [`shard_service`] and [`native`] are
 //! the protocols of nodes and RDMA clients, and [`limits`] has the sizes and bounds.
 //!
-//! The codecs for stored and sent data are defined here. This crate never does I/O, blocks or reads
-//! a clock.
+//! This crate defines the encodings of data on disk and on the network. It never does I/O, blocks
+//! or reads a clock.
 
 mod address;
 pub mod backoff;

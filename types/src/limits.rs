@@ -64,13 +64,13 @@ pub const CONFIG_BYTES_MAX: usize = 3 << 20;
 /// Maximum total number of buckets, bucket settings, access keys and identity documents in a
 /// cluster.
 pub const CONFIG_ENTRIES_MAX: u64 = 1_000_000;
-/// Number of configuration versions kept in the change log of buckets and users. A process that
-/// falls further behind reloads the whole configuration.
+/// Number of configuration versions kept in the change log of buckets and users. A process whose
+/// cached configuration is older than the log reloads the whole configuration.
 pub const CONFIG_LOG_VERSIONS: u64 = 16_384;
 /// Maximum size of one bucket's lifecycle, notification, CORS and tag settings, bytes. Each
 /// settings document has to fit into one Raft entry.
 pub const BUCKET_SETTINGS_BYTES_MAX: usize = 1000 << 10;
-/// Bytes of settings per bucket that do not count against the owner's limit.
+/// Bytes of settings per bucket that do not count against [`OWNER_SETTINGS_BYTES_MAX`].
 pub const BUCKET_ALLOWANCE_BYTES: usize = 16 << 10;
 /// Maximum total size of one owner's bucket settings, bytes, not counting the first
 /// [`BUCKET_ALLOWANCE_BYTES`] of each bucket.
@@ -81,21 +81,22 @@ pub const ROOT_SETTINGS_BYTES_MAX: u64 = 256 << 20;
 
 /// Largest Raft entry, bytes.
 pub const RAFT_ENTRY_BYTES_MAX: usize = 1 << 20;
-/// Largest value in sled, bytes. sled stores values above a quarter of its segment size in separate
-/// files, which it never syncs.
+/// Largest value in the sled database, bytes. sled stores values above a quarter of its segment
+/// size in separate files and never syncs those files, so a crash could lose a larger value.
 pub const SLED_VALUE_BYTES_MAX: usize = 16 << 10;
 /// Number of key slots (*stored*). Object keys hash to slots, and each slot is assigned to a
 /// metadata group.
 pub const KEY_SLOTS: u16 = 1024;
-/// Largest message of the metadata service, bytes. Shard service messages are fabric SENDs, limited
-/// to 16 KiB.
+/// Largest message of the metadata service, bytes. The limit does not apply to shard service
+/// messages, which are RDMA SENDs of at most 16 KiB.
 pub const MESSAGE_BYTES_MAX: usize = 4 << 20;
 /// Largest response to a group 0 query, bytes, for clients that support
 /// [`LARGE_RESPONSES_LEVEL`](crate::level::LARGE_RESPONSES_LEVEL). The limit is high because the cluster map
 /// and the status report grow with the cluster.
 pub const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
-/// Default number of staging slots that a node grants each peer, memory permitting.
+/// Default number of staging slots (buffers that each receive one shard) that a node grants each
+/// peer, memory permitting.
 pub const STAGING_SLOTS_PER_PEER: u16 = 16;
 
 /// Time without a heartbeat after which a node is marked suspect, milliseconds.

@@ -63,7 +63,7 @@ mod tests {
     #[test]
     fn line_is_logged_immediately_then_once_a_minute() {
         let (mut limiter, started_at) = (LogLimiter::default(), Instant::now());
-        // Twenty times a second for three minutes.
+        // Try to log the line twenty times a second for three minutes.
         let times = (0..3_600u64).map(|i| started_at + Duration::from_millis(50 * i));
         let suppressed_counts: Vec<u64> = times
             .filter_map(|now| limiter.admit("wrong key", now))

@@ -1,7 +1,7 @@
 //! Latency histograms and the metrics that processes report for operators.
 //!
-//! Recording a sample takes a few atomic additions. Processes send bucket counts without the bucket
-//! bounds, so the bounds must never change.
+//! Recording a sample takes a few atomic additions. Processes send the counts of the histogram
+//! buckets without their bounds, so the bounds must never change.
 
 use crate::{DiskId, MetaGroupId};
 use serde::{Deserialize, Serialize};
@@ -119,25 +119,25 @@ pub struct DiskMetrics {
     pub disk: DiskId,
     /// Latency of batched record writes.
     pub writes: HistogramSnapshot,
-    /// Latency of flushes, one per write.
+    /// Latency of flushes. Each batched write is followed by one flush.
     pub flushes: HistogramSnapshot,
     /// Latency of batched shard reads.
     pub reads: HistogramSnapshot,
     /// Number of queued record writes and reads.
     pub waiting: u64,
-    /// Age of the write, flush or read in progress, in milliseconds. It exposes a hung operation,
-    /// which the histograms miss because they count only completed operations.
+    /// Time since the current write, flush or read started, in milliseconds. It reveals a hung
+    /// operation, which the histograms miss because they count only completed operations.
     pub busy_ms: u64,
     /// Number of failed writes, flushes and reads.
     pub errors: u64,
-    /// Segments still to be scanned during an index rebuild.
+    /// Number of segments still to be scanned during a rebuild of the disk's shard index.
     pub unread_segments: u64,
 }
 
 /// Metrics of one metadata replica, accumulated since the replica started.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ReplicaMetrics {
-    /// Latency of batched log writes, including the flush.
+    /// Latency of batched Raft log writes, including the flush.
     pub flushes: HistogramSnapshot,
     /// Commit latency for each group that the replica leads.
     pub commits: Vec<(MetaGroupId, HistogramSnapshot)>,

@@ -109,7 +109,7 @@ pub struct ETag {
 }
 
 impl fmt::Display for ETag {
-    /// Formats the tag without HTTP's quotes.
+    /// Formats the ETag without the quotes that it has in HTTP headers.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.md5
             .iter()
@@ -155,7 +155,8 @@ impl ChecksumKind {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Checksum {
     pub kind: ChecksumKind,
-    /// Big-endian, the byte order that S3 encodes in base64.
+    /// The checksum in big-endian byte order, which is the order that S3 uses before base64
+    /// encoding.
     pub value: Vec<u8>,
     /// The part count of a `COMPOSITE` checksum; `None` for a `FULL_OBJECT` one.
     pub parts: Option<u32>,

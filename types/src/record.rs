@@ -29,7 +29,7 @@ use crate::limits::{
 };
 use crate::{Digest, DiskId, Epoch, ShardIndex, StripeId};
 
-/// Length of the node's stamp.
+/// Length of the [`Stamp`], which the storing node writes at the start of a record.
 pub const STAMP_BYTES: usize = 64;
 /// Offset of the block table.
 pub const TABLE_OFFSET: usize = 128;
@@ -63,11 +63,12 @@ pub struct ShardHeader {
     pub epoch: Epoch,
     /// The disk on which this copy is meant to be stored.
     pub disk: DiskId,
-    /// [`shard_digest`] of stripe, index, length and table.
+    /// [`shard_digest`] of the stripe id, shard index, payload length and block CRCs.
     pub digest: Digest,
 }
 
-/// The prefix that a node fills in when it appends a record to a segment.
+/// The first 64 bytes of a shard record, which record its position on disk. The node fills them in
+/// when it appends the record to a segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Stamp {
     /// The generation of the segment that holds the record. A segment gets a new generation each
@@ -103,8 +104,9 @@ impl ShardHeader {
     /// Writes a zeroed stamp, the header and the block table into `out`, which must be exactly
     /// [`header_bytes`] long.
     ///
-    /// `crc64` must be CRC-64/NVME; the caller supplies it because this crate has no bulk checksum
-    /// code. Returns `false`, leaving `out` unspecified, if the lengths are inconsistent.
+    /// `crc64` must compute CRC-64/NVME; the caller supplies it because this crate has no bulk
+    /// checksum code. Returns `false`, leaving `out` unspecified, if the length of `out` or
+    /// `block_crcs` does not match the payload length.
     #[must_use]
     pub fn write(&self, block_crcs: &[u64], crc64: impl Fn(&[u8]) -> u64, out: &mut [u8]) -> bool {
         let payload_len = self.payload_bytes as usize;
@@ -259,8 +261,8 @@ impl Stamp {
         }
     }
 
-    /// Whether the record was written for this segment offset. A mismatch reveals a misdirected
-    /// write.
+    /// Whether the stamp says that the record was written at `offset` in its segment. A mismatch
+    /// reveals a misdirected write.
     ///
     /// A stored offset of 0 is always accepted, because older releases always stored 0. No record
     /// can start at offset 0, so the value is unambiguous.

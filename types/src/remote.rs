@@ -2,10 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 
-/// An exact range of a peer's registered memory, with the remote key that grants access to it.
+/// A range of a peer's registered memory, with the remote key that grants access to exactly this
+/// range.
 ///
-/// The access grant is valid only on the connection on which it was issued, only in the granted
-/// direction, and only until it is revoked or expires.
+/// The access is valid only on the connection on which it was granted, only for the granted
+/// operation (RDMA READ or WRITE), and only until it is revoked or expires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Remote {
     /// Start of the range, in the granting side's address space.

@@ -13,10 +13,10 @@ use crate::record::record_bytes;
 use std::fmt;
 use std::ops::RangeInclusive;
 
-/// The cost of writing one shard (a message, a flush and an index entry), expressed as bytes of
-/// disk space. It determines how much padding [`Shape::cheapest`] accepts to save a write. The
-/// value must be below 16 KiB. Otherwise a 4 KiB object would be stored as 1+4 (40 KiB, since the
-/// record header pushes each shard into a second block) instead of 2+4 (24 KiB).
+/// The fixed cost of writing one shard (a message, a flush and a shard index entry), expressed as
+/// bytes of disk space. [`Shape::cheapest`] accepts up to this much extra disk space to write one
+/// shard fewer. The value must be below 16 KiB. Otherwise a 4 KiB object would be stored as 1+4 (40
+/// KiB, since the record header pushes each shard into a second block) instead of 2+4 (24 KiB).
 const WRITE_COST_BYTES: usize = 12 << 10;
 
 /// The number of data shards that a stripe stores, from 1 to 10. Wider shapes compare as greater.
@@ -69,8 +69,9 @@ impl Shape {
         self.data_shards() * SHARD_BYTES_MAX
     }
 
-    /// Returns the payload size of each shard of a stripe with `data_bytes`: an equal share, rounded
-    /// up to whole cache lines, and at least `SHARD_BYTES_MIN`.
+    /// Returns the payload size of each shard of a stripe that holds `data_bytes`: that size
+    /// divided by the number of data shards, rounded up to whole cache lines, and at least
+    /// `SHARD_BYTES_MIN`.
     pub fn shard_bytes(self, data_bytes: usize) -> usize {
         data_bytes
             .div_ceil(self.data_shards())

@@ -1,4 +1,4 @@
-//! The shard reference and error that the shard service and direct reads share.
+//! Types used by both the shard service and direct reads: shard references and shard errors.
 
 use crate::{Digest, DiskId, ShardIndex, StripeId};
 use serde::{Deserialize, Serialize};
@@ -45,8 +45,9 @@ pub enum ShardError {
     /// The node is overloaded; retry later or elsewhere.
     #[error("the node is overloaded")]
     Overloaded,
-    /// The shard's placement group slot has moved to another disk since the sender's map epoch, so
-    /// the sender must fetch a newer map. This is not a node failure, and nothing was stored.
+    /// Since the sender's map epoch, the placement group has assigned this shard index to another
+    /// disk, so the sender must fetch a newer map. This is not a node failure, and nothing was
+    /// stored.
     #[error("the sender's cluster map is stale")]
     StaleEpoch,
 }

@@ -55,8 +55,8 @@ pub struct Hello {
     /// The id of the node that the client expects to reach. A node with another id rejects the
     /// connection, which guards against reassigned addresses.
     pub node: NodeId,
-    /// Whether the client will store shards. A fetch-only client, such as a repairing node, gets no
-    /// slots and uses no staging memory.
+    /// Whether the client will store shards. A fetch-only client, such as a repairing node, is
+    /// granted no staging slots, so it uses none of the node's staging memory.
     pub will_store: bool,
 }
 
@@ -99,7 +99,7 @@ impl Wire for Hello {
     }
 }
 
-/// Whole blocks of a shard, as in [`ToNode::Fetch`].
+/// A byte range of a shard's payload that consists of whole CRC blocks, as in [`ToNode::Fetch`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct BlockRange {
     pub shard: ShardRef,
@@ -176,9 +176,9 @@ pub enum ToNode {
         /// Maximum number of copies; capped at [`COPIES_PER_PAGE_MAX`].
         limit: u16,
     },
-    /// Asks the node to reconstruct a lost shard from ten other shards, so that the sender can
-    /// store it. The response is the same as for a fetch of the whole shard. A node without enough
-    /// free memory responds with `Overloaded`, and the request can be retried later.
+    /// Asks the node to reconstruct a lost shard from the stripe's other shards, so that the sender
+    /// can store it. The response is the same as for a fetch of the whole shard. A node without
+    /// enough free memory responds with `Overloaded`, and the request can be retried later.
     Reconstruct {
         /// Echoed in the response.
         request: u32,
@@ -188,8 +188,8 @@ pub enum ToNode {
         /// Destination of the WRITE; exactly the shard's length.
         destination: Remote,
     },
-    /// Requests a chunk of the node's encoded [`Topology`]. Nodes older than feature level 4 close
-    /// the connection.
+    /// Requests a chunk of the node's encoded [`Topology`]. A node older than feature level 4 does
+    /// not know this request, and closes the connection.
     Topology {
         /// Echoed in the response.
         request: u32,
@@ -208,12 +208,13 @@ pub enum ToNode {
         /// their total length.
         destination: Remote,
     },
-    /// Asks how the node reaches external clients. This request, `Deliver` and `StartWrite` need
-    /// feature level 4.
+    /// Asks for the node's endpoints and capabilities for direct reads. This request, `Deliver` and
+    /// `StartWrite` need feature level 4.
     ClientAccess { request: u32 },
     /// Instructs the node to write a chunk to an external client.
     Deliver { request: u32, delivery: Delivery },
-    /// Lets the node write a chunk that it has reported as ready for a DC target.
+    /// Tells the node to start writing a chunk to a client's dynamically connected (DC) target. The
+    /// node must have reported the chunk as ready in its response to `Deliver`.
     StartWrite {
         request: u32,
         /// Id of the `Deliver` request.
@@ -240,8 +241,8 @@ pub enum FromNode {
         slot: u16,
         /// `Ok` means that the shard is durable. On an error, nothing was stored.
         result: Result<(), ShardError>,
-        /// The slot's next grant. The old grant has been revoked, so the client cannot reuse the
-        /// slot before it has this one. This provides flow control.
+        /// New write access to the staging slot. The previous access has been revoked, so the
+        /// client cannot reuse the slot until it receives this message. This provides flow control.
         next_grant: Remote,
     },
     /// Response to a fetch. On success, the blocks are already in the client's memory.
@@ -278,7 +279,8 @@ pub enum FromNode {
         /// means that the node has no topology.
         chunk: Vec<u8>,
     },
-    /// Response to `FetchMany`. The memory of a range that failed has unspecified contents.
+    /// Response to `FetchMany`. If a range failed, its part of the destination has unspecified
+    /// contents.
     FetchedMany {
         /// Id of the request.
         request: u32,
@@ -288,8 +290,8 @@ pub enum FromNode {
     /// Response to `ClientAccess`.
     ClientAccess { request: u32, access: ClientAccess },
     /// Response to `Deliver` and `StartWrite`, with the chunk's digest. On success, the chunk is in
-    /// the client's memory. The exception is a `Deliver` for a DC target, after which the chunk is
-    /// only ready to be written.
+    /// the client's memory. The exception is a `Deliver` to a dynamically connected (DC) target:
+    /// success then means only that the node is ready to write the chunk on `StartWrite`.
     Delivered {
         request: u32,
         result: Result<[u8; 32], DeliveryError>,
@@ -350,7 +352,7 @@ pub struct Topology {
     pub changed_ms: u64,
     /// The advertised endpoints of each node.
     pub nodes: BTreeMap<NodeId, Vec<String>>,
-    /// The members of metadata group 0.
+    /// The Raft members of metadata group 0, by replica id.
     pub replicas: BTreeMap<u64, HostPort>,
 }
 
@@ -358,7 +360,7 @@ impl Wire for Topology {
     const NAME: &'static str = "cluster topology";
 }
 
-/// The key that identifies and orders the copies on a disk.
+/// Identifies a shard copy on a disk. Copies are listed in the order of these keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CopyKey {
     pub stripe: StripeId,
@@ -394,8 +396,8 @@ pub struct DiskStatus {
     pub shards: u64,
     /// Bytes used by records.
     pub used_bytes: u64,
-    /// Total capacity for shards, in bytes. The value is lowered if the file system currently has
-    /// too little free space.
+    /// Total capacity for shards, in bytes. Less than the disk's nominal capacity if its file
+    /// system currently has too little free space.
     pub capacity_bytes: u64,
     /// Number of flushes (`fdatasync`) since startup; a group commit counts once.
     pub flushes: u64,

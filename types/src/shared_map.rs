@@ -13,7 +13,7 @@ use std::fmt;
 use std::ops::{Bound, Index, RangeBounds};
 use std::sync::Arc;
 
-/// A node with more than this many slots is split.
+/// A tree node with more than this many slots (keys with their values or children) is split.
 const SLOTS_MAX: usize = 32;
 /// A node with fewer than this many slots is merged with a sibling.
 const SLOTS_MIN: usize = SLOTS_MAX / 4;
@@ -53,9 +53,8 @@ impl<K, V> Clone for Slot<K, V> {
 }
 
 impl<K, V> Slot<K, V> {
-    /// Packs `slots` into child nodes, and returns the parent's slots that point to those nodes.
-    /// Returns no slot if `slots` is empty, two if `slots` is too long for one node, and otherwise
-    /// one.
+    /// Builds child nodes from `slots`, and returns one parent slot for each node. There is no node
+    /// if `slots` is empty, two if `slots` is too long for one node, and otherwise one.
     fn into_parent_slots(mut slots: Vec<Self>) -> impl Iterator<Item = Self> {
         let upper_half = if slots.len() > SLOTS_MAX {
             slots.split_off(slots.len() / 2)
@@ -83,15 +82,15 @@ impl<K, V> Slot<K, V> {
     }
 }
 
-/// Returns the position of the only slot that can contain `key`.
+/// Returns the index of the only slot whose value or subtree can contain `key`.
 fn slot_position<K: Borrow<Q>, V, Q: Ord + ?Sized>(slots: &[Slot<K, V>], key: &Q) -> usize {
     slots
         .partition_point(|slot| K::borrow(&slot.key) <= key)
         .saturating_sub(1)
 }
 
-/// Restores the B-tree invariants after the child at `index` has changed, by updating its key, or
-/// by splitting or merging it.
+/// Restores the B-tree invariants after the child at `index` has changed. Updates the child's key
+/// in `slots`, splits an oversized child, or merges an undersized child with a sibling.
 fn rebalance<K, V>(slots: &mut Vec<Slot<K, V>>, index: usize) {
     let Slot {
         key,
@@ -333,7 +332,7 @@ impl<K: Ord, V> SharedMap<K, V> {
                         right.skip_slot();
                         continue;
                     }
-                    // Only the side with the smaller key advances.
+                    // If the keys differ, process only the side with the smaller key.
                     (Some(left_slot), Some(right_slot)) => match left_slot.key.cmp(&right_slot.key)
                     {
                         Ordering::Less => (Some(left_slot), None),
@@ -551,7 +550,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(24))]
 
-        /// Each step changes a run of keys, so that trees grow to three levels and shrink again.
+        /// Each step changes a range of consecutive keys, so that the tree grows to three levels
+        /// and shrinks again.
         #[test]
         fn all_versions_match_a_btree_map(
             steps in prop::collection::vec((0..2500u16, prop_oneof![1..4u16, 1..2500u16], 0..5u8), 1..10),

@@ -36,7 +36,7 @@ impl SigningKey {
         parts.fold(date_key, |key, part| Self(key.sign(part.as_bytes()).into()))
     }
 
-    /// Returns the signature of a string to sign.
+    /// Signs `text`, which is a SigV4 "string to sign".
     pub fn sign(&self, text: &[u8]) -> [u8; 32] {
         hmac_sha256(&*self.0, text)
     }
@@ -160,7 +160,8 @@ pub fn chunk_string_to_sign(
     )
 }
 
-/// The string to sign for the trailers of a streamed body, which must be sorted by name.
+/// Returns the string to sign for the trailers of a streamed body. `trailers` must be sorted by
+/// name.
 pub fn trailer_string_to_sign(
     timestamp: &str,
     scope: &str,

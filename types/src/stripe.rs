@@ -17,12 +17,13 @@ pub struct Override {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct StripeRow {
     pub id: StripeId,
-    /// The placement group. Shard *i* is on the group's disk *i*, unless it has an override.
+    /// The stripe's placement group. Shard *i* is on the group's *i*-th disk, unless `overrides`
+    /// has an entry for that shard.
     pub group: PlacementGroupId,
     /// The map epoch at which the stripe was written.
     pub epoch: Epoch,
-    /// Bytes of object data, from 1 to [`Shape::data_bytes_max`]. The rest of the data shards is
-    /// zero padding.
+    /// Bytes of object data, from 1 to [`Shape::data_bytes_max`]. Any remaining space in the data
+    /// shards is padded with zeros.
     pub data_bytes: u32,
     /// Bytes of the stripe's data that are still referenced by manifests.
     pub live_bytes: u32,
@@ -33,9 +34,9 @@ pub struct StripeRow {
 }
 
 impl StripeRow {
-    /// Placeholder digest for a shard that a shortened stripe omits. It is part of the stored
-    /// format from feature level 4 on. No real digest has this value, so all rows from earlier
-    /// levels are read as full stripes.
+    /// Placeholder digest for a data shard that a shortened stripe does not store. It is part of
+    /// the on-disk format from feature level 4 on. No real digest has this value, so rows written
+    /// at earlier levels are read as 10+4 stripes.
     pub const OMITTED: Digest = Digest(*b"shard not stored");
 
     /// Returns the stripe's shape, derived from the number of data shards before the first omitted
@@ -82,7 +83,7 @@ impl Wire for StripeRow {
     const NAME: &'static str = "stripe row";
 }
 
-/// Returns the shard payload size for a full stripe of `data_bytes`.
+/// Returns the shard payload size for a 10+4 stripe that holds `data_bytes`.
 pub fn shard_bytes(data_bytes: usize) -> usize {
     Shape::FULL.shard_bytes(data_bytes)
 }

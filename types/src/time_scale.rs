@@ -5,8 +5,8 @@
 //! above 1 lengthens all these durations in proportion, so that slowness is not mistaken for
 //! failure.
 //!
-//! Limits that are unrelated to speed, such as the lifetime of a signature or a grant, are not
-//! scaled. Neither are delays that only avoid redundant work.
+//! Limits that are unrelated to speed, such as the lifetime of a signature or of an RDMA memory
+//! grant, are not scaled. Neither are delays whose only purpose is to avoid redundant work.
 //!
 //! The factor is set once from the configuration, before any timer starts. All processes of a
 //! cluster should use the same factor, since a sender's heartbeat interval must be shorter than the
@@ -132,7 +132,8 @@ mod tests {
         assert_eq!(TimeScale::default().apply(Duration::MAX), Duration::MAX);
     }
 
-    /// Must remain the only test in this binary that reads or sets the process's factor.
+    /// The factor is process-wide and tests run in parallel, so no other test in this binary may
+    /// read or set it.
     #[test]
     fn factor_is_process_wide() {
         assert_eq!(Duration::from_secs(3).scaled(), Duration::from_secs(3));

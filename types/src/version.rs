@@ -23,12 +23,12 @@ pub enum Versioning {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Attributes {
     /// The version id. An object that was stored before tenfour supported versioning counts as the
-    /// null version, with the lowest `order`.
+    /// null version, with the lowest `VersionId::order`.
     pub id: VersionId,
     /// Whether this is a delete marker, which has no data.
     pub is_marker: bool,
-    /// When the version became noncurrent, in milliseconds since the Unix epoch; 0 for the current
-    /// version.
+    /// When the version became noncurrent, in milliseconds since the Unix epoch. 0 for the current
+    /// version, and if the time was not recorded.
     pub replaced_ms: u64,
     /// Object tags, in the order in which the client sent them.
     pub tags: Vec<(String, String)>,
@@ -52,7 +52,7 @@ pub struct Encryption {
     pub kind: EncryptionKind,
     /// The wrapped data key.
     pub data_key: Vec<u8>,
-    /// The id of the wrapping key; empty for SSE-C.
+    /// The id of the key that wraps the data key; empty for SSE-C.
     pub key_id: String,
     /// The SSE-KMS encryption context, as the JSON that the client sent.
     pub context: Option<String>,
@@ -74,7 +74,7 @@ pub enum EncryptionKind {
 /// The owner and ACL of a version.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct VersionAccess {
-    /// The owner's access key; `None` for the bucket's owner.
+    /// The access key id of the user who owns the version; `None` if the bucket's owner does.
     pub owner: Option<String>,
     /// The ACL grants, as text. `None` means full control for the owner, and no other grants.
     pub grants: Option<String>,

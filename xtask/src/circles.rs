@@ -1,9 +1,9 @@
 //! Checks that there are no import cycles between sibling modules.
 //!
-//! An import by a module's descendant counts as an import by that module. Imports between a module
-//! and its own children are ignored, as are imports in unit tests. The check is textual: it follows
-//! paths that start with `crate`, `self`, `super` or a child's name, and it follows re-exports
-//! (`pub use`).
+//! An import in a submodule, at any depth, counts as an import by each of its ancestors. Imports
+//! between a module and its own children are ignored, as are imports in unit tests. The check works
+//! on the source text: it resolves paths that start with `crate`, `self`, `super` or a child
+//! module's name, and follows re-exports (`pub use`).
 
 use crate::source::{files, split_code_and_comments};
 use std::collections::{BTreeMap, BTreeSet};
@@ -109,8 +109,8 @@ impl CrateModules {
 
     /// Returns the imports that form cycles between sibling modules.
     fn find_cycle_imports(&self) -> Vec<String> {
-        // One graph per parent module. Each graph maps a child module to the siblings that it uses,
-        // and stores one example import per edge.
+        // One graph per parent module: child -> sibling that it uses -> one example of such an
+        // import.
         let mut graphs: BTreeMap<ModulePath, BTreeMap<String, BTreeMap<String, String>>> =
             BTreeMap::new();
         for (importing_module, imported_paths) in &self.imported_paths {
@@ -241,7 +241,8 @@ fn flatten_use_tree(tree: &str) -> Vec<(Vec<String>, String)> {
         .collect()
 }
 
-/// Returns the inline paths that start with `crate`, `self` or `super`.
+/// Returns the paths in `code` that start with `crate`, `self` or `super`. The caller has already
+/// removed the `use` statements.
 fn inline_paths(code: &str) -> Vec<Vec<String>> {
     let words = code.split(|ch: char| !ch.is_alphanumeric() && ch != '_' && ch != ':');
     let paths = words.filter(|word| {

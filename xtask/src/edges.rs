@@ -49,7 +49,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("xtask", ""),
 ];
 
-/// External crates, and the only workspace crates that may depend on them.
+/// Each restricted external crate, with the only workspace crates that may depend on it.
 const RESTRICTED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("openraft", &["metadata"]),
     ("sled", &["metadata"]),
@@ -107,7 +107,8 @@ struct Edge {
     to: String,
 }
 
-/// Returns a message for every dependency that the tables do not allow.
+/// Returns a message for every dependency that violates `ALLOWED_DEPENDENCIES`,
+/// `RESTRICTED_DEPENDENCIES` or `CRATES_WITHOUT_TOKIO`.
 fn find_violations(edges: &[Edge]) -> Vec<String> {
     let is_workspace_crate = |name: &str| {
         ALLOWED_DEPENDENCIES

@@ -1,5 +1,5 @@
-//! Checks of the repository itself. Run them with `cargo test -p xtask`, which builds no product
-//! crate.
+//! Lint tests for the repository itself. Run them with `cargo test -p xtask`, which builds no
+//! product crate.
 //!
 //! Start at the module of the check that failed:
 //!

@@ -25,7 +25,8 @@ pub fn files(wanted_extension: &str) -> Vec<(String, String)> {
                 .unwrap_or_default()
                 .to_string_lossy()
                 .into_owned();
-            // Skip build output: `node_modules`, and `target` unless it is a module inside `src`.
+            // Skip build output: `node_modules` and `target`. A `target` directory inside `src` is
+            // a Rust module, and is not skipped.
             let is_build_output =
                 name == "node_modules" || (name == "target" && !dir.ends_with("src"));
             if entry_path.is_dir()

@@ -143,8 +143,9 @@ fn file_stems(dir: &str) -> BTreeSet<String> {
         .collect()
 }
 
-/// Each fuzz target needs a program, a corpus and a replay test. `cargo test` cannot replay a
-/// target that has no corpus, and a corpus without a program is never fuzzed.
+/// Each fuzz target needs a program in `fuzz/fuzz_targets`, a corpus, and a test that replays the
+/// corpus under `cargo test`. The replay test fails without a corpus, and a corpus without a
+/// program is never fuzzed.
 #[test]
 fn every_fuzz_target_has_program_corpus_and_replay_test() {
     let manifest =

@@ -1,5 +1,5 @@
-//! Changes to IAM documents and access keys. The directory computes them, and the caller commits
-//! them atomically.
+//! Changes to IAM documents and access keys. Methods of `Directory` only compute the changes; the
+//! caller commits them atomically.
 
 use super::documents::{Document, document_key};
 use super::error::IamError;
@@ -15,10 +15,10 @@ pub struct Changes {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum KeyChange {
-    /// Creates the key for the named user.
+    /// Creates the access key. The string is the name of its user.
     Create(String),
     SetEnabled(bool),
-    /// Records the new name of the key's user.
+    /// The key's user was renamed. The string is the user's new name.
     Rename(String),
     Remove,
     /// Disables the key and destroys its secret. The key's record is kept, because the access key
@@ -31,7 +31,7 @@ pub enum KeyChange {
 pub struct CreationInfo {
     /// Seconds since the Unix epoch.
     pub now_s: u64,
-    /// Random letters and digits.
+    /// The entity's unique id: random letters and digits.
     pub id: String,
 }
 

@@ -11,7 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// An entity that is stored as its own document.
 pub trait Document: Serialize + DeserializeOwned {
-    /// Prefix of the document's key.
+    /// The entity type, such as `user`. It is the prefix of the key under which the document is
+    /// stored.
     const KIND: &'static str;
 
     /// The entity's name, which is case-insensitive.
@@ -86,12 +87,12 @@ pub struct User {
     pub boundary: Option<String>,
     /// Names of the user's groups, in lower case.
     pub groups: BTreeSet<String>,
-    /// Access keys and their creation times, in seconds since the Unix epoch.
+    /// Maps each access key id to the key's creation time, in seconds since the Unix epoch.
     pub keys: BTreeMap<String, u64>,
-    /// The user's owner id, which is recorded as the owner of the user's buckets and objects. It is
-    /// set only for users created by `tenfour admin user add`. It equals the user's first access
-    /// key id, and stays the same after that key is deleted. Buckets, quotas, ACLs and
-    /// `CanonicalUser` refer to this id.
+    /// The user's canonical id, which is recorded as the owner of the user's buckets and objects.
+    /// Buckets, quotas, ACLs and `CanonicalUser` principals refer to it. It equals the user's first
+    /// access key id, and stays the same after that key is deleted. Only users created by `tenfour
+    /// admin user add` have one.
     pub owner: Option<String>,
 }
 
@@ -108,7 +109,7 @@ pub struct Group {
 pub struct Role {
     pub entity: Entity,
     pub description: Option<String>,
-    /// The trust policy, which says who may assume the role.
+    /// JSON text of the trust policy, which says who may assume the role.
     pub trust: String,
     /// Unique ids of the principals named in `trust`. Empty if an older release stored the role;
     /// principals are then matched by ARN.
@@ -131,7 +132,7 @@ pub struct ManagedPolicy {
     pub updated_s: u64,
     /// Versions by number.
     pub versions: BTreeMap<u32, PolicyVersion>,
-    /// Number of the version in effect.
+    /// Number of the default version, which is the one in effect.
     pub default: u32,
     /// Number to assign to the next version.
     pub next: u32,
@@ -238,7 +239,7 @@ impl Document for Account {
 }
 
 impl ManagedPolicy {
-    /// Returns the document of the default version.
+    /// Returns the JSON policy text of the default version.
     pub fn text(&self) -> &str {
         self.versions
             .get(&self.default)

@@ -1,4 +1,4 @@
-//! Errors of IAM operations, using Amazon's message if AWS has an equivalent error.
+//! Errors of IAM operations. If AWS has an equivalent error, its message text is reused.
 
 use crate::PolicyError;
 use thiserror::Error;

@@ -30,9 +30,9 @@ pub struct Identity {
     pub boundary: Option<Arc<NamedPolicy>>,
     /// The session policies.
     pub session_policies: Vec<Arc<NamedPolicy>>,
-    /// The access key that is recorded as the owner of this identity's buckets. `None` for roles
-    /// and for users created through IAM, whose buckets belong to root (the equivalent of the AWS
-    /// account).
+    /// The canonical id (an access key id) that is recorded as the owner of this identity's
+    /// buckets. `None` for roles and for users created through IAM; their buckets belong to root,
+    /// the equivalent of the AWS account.
     pub owner: Option<String>,
 }
 
@@ -74,7 +74,8 @@ impl Identity {
     }
 }
 
-/// Caches session identities for the lifetime of one `Directory` snapshot.
+/// Caches session identities, keyed by the session's access key, for the lifetime of one
+/// `Directory` snapshot.
 #[derive(Debug, Default)]
 pub(super) struct SessionCache(Mutex<HashMap<String, (Session, Arc<Identity>)>>);
 
@@ -103,7 +104,8 @@ impl SessionCache {
     }
 }
 
-/// Parses an identity policy. If parsing fails, returns a policy that denies everything.
+/// Parses an identity policy. If parsing fails, returns `DENY_ALL_POLICY` under the same name.
+/// Returns `None` only if that cannot be parsed either.
 fn compile_identity_policy(name: String, text: &str) -> Option<Arc<NamedPolicy>> {
     let policy = Policy::parse_identity(text)
         .or_else(|_| Policy::parse_identity(DENY_ALL_POLICY))
@@ -112,8 +114,8 @@ fn compile_identity_policy(name: String, text: &str) -> Option<Arc<NamedPolicy>>
 }
 
 impl Directory {
-    /// Returns the identity of a user, or of a session of a role. Fails for groups, which are not
-    /// principals.
+    /// Returns the identity of a user or, for a role, the identity that a session of that role
+    /// would have. Fails for groups, which are not principals.
     pub fn identity(&self, holder: PolicyHolder<'_>) -> Result<Arc<Identity>, IamError> {
         let identity = match holder {
             PolicyHolder::User(name) => {
@@ -177,8 +179,8 @@ impl Directory {
         Some(&entity.tags)
     }
 
-    /// Returns the identity of a session, or `None` if the session's user or role, or a policy
-    /// attached to either, no longer exists.
+    /// Builds the identity of a session. Returns `None` if the session's user or role no longer
+    /// exists, or if a managed policy attached to that user or role no longer exists.
     pub(super) fn session_identity(&self, session: &Session) -> Option<Identity> {
         let subject_identity = match &session.subject {
             SessionSubject::User { access_key, .. } => {

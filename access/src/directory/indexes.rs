@@ -1,4 +1,4 @@
-//! Secondary indexes of a directory.
+//! Secondary indexes of a `Directory`.
 
 use super::Credential;
 use super::documents::{PolicySet, User};
@@ -25,12 +25,13 @@ impl Relation {
 /// Indexes that avoid scanning all users. Names are in lower case.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Indexes {
-    /// All access keys.
+    /// All access keys, by access key id.
     pub(super) credentials: SharedMap<String, StoredCredential>,
     /// Maps an access key to the users whose documents list it.
     pub(super) users_by_key: Relation,
-    /// Indexes *unlisted* keys, which are access keys that appear in no user's document. Each key
-    /// is indexed under both its display name and its access key id.
+    /// Maps a name to the *unlisted* keys (access keys that appear in no user's document) whose
+    /// implicit user could take that name. Each key is entered under both its display name and its
+    /// access key id.
     pub(super) unlisted_keys_by_name: Relation,
     /// Maps an unlisted key to the name of its implicit user in `Directory::users`. An implicit
     /// user has no stored document, and is derived from the access key.

@@ -26,8 +26,8 @@ pub struct KeyView<'a> {
 }
 
 impl User {
-    /// Whether the key is retired. A retired key was deleted, but its id remains this user's owner
-    /// id.
+    /// Whether the key is retired: it was deleted and can no longer be used, but its id remains
+    /// this user's owner id.
     pub fn is_retired_key(&self, access_key: &str) -> bool {
         self.owner.as_deref() == Some(access_key) && !self.keys.contains_key(access_key)
     }
@@ -41,8 +41,9 @@ impl User {
 }
 
 impl Directory {
-    /// Assigns each access key to its user. `keys` must be sorted. Keys whose implicit users could
-    /// get the same name must all be passed in the same call.
+    /// Assigns each access key to its user, creating implicit users where needed. `keys` must be
+    /// sorted. Name collisions are detected only within `keys`, so keys whose implicit users could
+    /// get the same name must be passed in the same call.
     pub(super) fn resolve_key_holders(&mut self, keys: &[Credential<'_>], indexes: &Indexes) {
         let mut display_name_counts: BTreeMap<String, usize> = BTreeMap::new();
         for key in keys.iter().filter(|key| indexes.is_unlisted(key)) {
@@ -61,7 +62,8 @@ impl Directory {
             } else if let Some(name) = indexes.users_by_key.get(key.access_key).last() {
                 Some(name.clone())
             } else if indexes.unparsable_users.contains_key(&name) {
-                // The user's document is unparsable, so its permissions are unknown.
+                // The document of the user with this name is unparsable, so the key's permissions
+                // are unknown. Leave the key without a user, which makes it unusable.
                 continue;
             } else {
                 let is_name_unique =
@@ -87,7 +89,7 @@ impl Directory {
         }
     }
 
-    /// Adds an implicit user (one without a document). Returns its key in the `users` map.
+    /// Adds an implicit user (one without a document). Returns the map key of its entry in `users`.
     fn add_implicit_user(&mut self, name: &str, access_key: &str) -> String {
         let entity = Entity {
             name: name.to_owned(),
@@ -104,9 +106,9 @@ impl Directory {
         };
         let mut map_key = name.to_ascii_lowercase();
         if self.users.contains_key(&map_key) {
-            // Two access keys that differ only in case get the same lower-case map key, so add a
-            // unique suffix. The upper-case `KEY` in the suffix prevents a collision with ordinary
-            // entries, which are in lower case.
+            // Two users named after access key ids that differ only in case would get the same
+            // lower-case map key, so append a unique suffix. Ordinary map keys are in lower case,
+            // so the upper-case `KEY` in the suffix cannot collide with them.
             map_key = format!("{map_key}/KEY/{access_key}");
         }
         self.users.insert(map_key.clone(), user.into());
@@ -193,9 +195,11 @@ impl Directory {
         Ok(Changes::default().and_change_key(access_key, KeyChange::SetEnabled(is_enabled)))
     }
 
-    /// Removes an access key. If the key is the user's owner id, it is retired (disabled, but its
-    /// record is kept), so that the user keeps their buckets, quota and grants. Removing any other
-    /// key fails if `owns_buckets` is true, because the key's buckets would pass to root.
+    /// Removes an access key. If the key's id is the user's owner id, the key is retired instead
+    /// (disabled, but its record is kept), so that the user keeps their buckets, quota and grants.
+    ///
+    /// `owns_buckets` says whether any bucket records this key's id as its owner. If so, and the id
+    /// is not the user's owner id, the call fails, because those buckets would pass to root.
     pub fn remove_key(
         &self,
         user_name: &str,

@@ -49,7 +49,7 @@ pub struct Credential<'a> {
     /// Display name. For an IAM user's key, this is the user's name.
     pub display_name: &'a str,
     pub is_enabled: bool,
-    /// Whether the key belongs to the administrator.
+    /// Whether the key belongs to root, the cluster's administrator.
     pub is_root: bool,
 }
 
@@ -60,12 +60,12 @@ struct Entry<D, C> {
     compiled: CompiledCache<C>,
 }
 
-/// Identifies a directory snapshot. Compared by pointer.
+/// A token that identifies one `Directory` snapshot. Tokens are compared by pointer.
 type Generation = Arc<()>;
 
 /// Caches a value compiled from a document. The value is valid only for the snapshot that computed
-/// it: snapshots share entries, but the value may depend on other documents that differ between
-/// snapshots.
+/// it: snapshots share this cache along with the entry, but the value may depend on other
+/// documents, which can differ between snapshots.
 #[derive(Debug)]
 struct CompiledCache<C>(RwLock<Option<(Generation, C)>>);
 
@@ -117,7 +117,7 @@ pub struct Directory {
 /// The user that an access key belongs to, and whether the key is enabled.
 #[derive(Debug)]
 struct KeyHolder {
-    /// The user's name in lower case; `None` for root.
+    /// The user's map key in `Directory::users`, normally its name in lower case; `None` for root.
     user: Option<String>,
     is_enabled: bool,
 }

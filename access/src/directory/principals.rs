@@ -1,8 +1,8 @@
 //! Resolves the principals listed in bucket policies and trust policies.
 //!
 //! As on AWS, a stored policy is bound to the unique ids of the users and roles that it names. The
-//! policy therefore still applies to a renamed user, and does not apply to a new user or role that
-//! reuses an old name.
+//! policy therefore still applies to a user who is renamed, and does not apply to a new user or
+//! role that reuses the name of a deleted one.
 
 use super::Directory;
 use super::documents::{Document, PolicySet, Role};
@@ -117,7 +117,8 @@ impl Directory {
     }
 
     /// Resolves a new policy's principals to their unique ids, which the caller stores with the
-    /// policy. Fails if an ARN in this account does not exactly match an existing user or role.
+    /// policy. Fails if an ARN in this account does not exactly match an existing user or role, or
+    /// if a canonical id is unknown.
     pub fn bind_principals(&self, policy: &Policy) -> Result<PrincipalIds, PolicyError> {
         let mut ids = PrincipalIds::new();
         for principal in policy.principals() {
@@ -154,8 +155,8 @@ impl Directory {
     }
 
     /// Renders a stored policy for clients. Renamed users appear with their new ARNs, and deleted
-    /// principals with their ids. Showing the old ARNs would be unsafe. If a client wrote the
-    /// policy back, an old ARN could resolve to a different principal that has since taken the
+    /// principals with their unique ids. Showing the old ARNs would be unsafe: if a client wrote
+    /// the policy back, an old ARN could resolve to a different principal that has since taken the
     /// name.
     pub fn render_with_current_principals(&self, text: &str, ids: &PrincipalIds) -> String {
         let current_arns = ids.iter().map(|(arn, id)| {
@@ -198,8 +199,8 @@ impl Directory {
         json.to_string()
     }
 
-    /// Reports the statements of a policy that have no effect. An unparsable policy yields one
-    /// finding.
+    /// Returns a finding for each statement of `policy` that has no effect. A parse error yields a
+    /// single finding for the whole policy.
     pub fn findings(&self, policy: Result<Policy, PolicyError>) -> Vec<Finding> {
         match policy {
             Ok(policy) => policy.findings(|principal| self.unmatchable_reason(principal)),

@@ -214,7 +214,8 @@ fn unparsable_policy_denies_access() {
     });
     assert!(store.may_read("A"));
     let document = store.documents["user/ann"].clone();
-    // A policy in a future format, which might contain a deny.
+    // Add an inline policy with an unknown future `Version`. It cannot be parsed, and might contain
+    // a deny.
     let future_format_document = document.replace(
         r#""inline":{"#,
         r#""inline":{"later":"{\"Version\":\"2099-01-01\"}","#,
@@ -381,7 +382,7 @@ fn deleting_role_ends_its_sessions() {
     );
     assert_eq!(identity.principal.id, format!("{role_id}:run-1"));
     assert!(may_read(&identity));
-    // A different session with the same access key must not hit the cache.
+    // A different session with the same access key must not get the cached identity.
     assert!(!may_read(
         &directory
             .identity_for_session(&role_session(&[DENY_POLICY]))

@@ -1,7 +1,7 @@
 //! Builds a new directory snapshot from the previous one and the changed access keys and documents.
 //! The cost is proportional to the size of the change.
 //!
-//! All gateways must reach the same result. The result therefore depends only on the keys and
+//! All gateways must arrive at the same snapshot, so it depends only on the current keys and
 //! documents, never on the order in which they changed.
 
 use super::documents::{
@@ -130,9 +130,10 @@ impl Directory {
         directory
     }
 
-    /// Returns the keys that may now belong to a different user. A key that is in no user's
-    /// document gets an implicit user, whose name depends on which other keys could use that name.
-    /// The search therefore follows shared candidate names transitively.
+    /// Returns the access keys that may belong to a different user after the given keys and user
+    /// names have changed. A key that is in no user's document gets an implicit user, whose name
+    /// depends on which other keys could take that name. The search therefore also follows keys
+    /// that share a candidate name, transitively.
     fn find_affected_keys<'a>(
         &'a self,
         mut pending_keys: Vec<&'a str>,

@@ -85,10 +85,10 @@ impl Directory {
         Changes::put(self.user(name)?)
     }
 
-    /// Returns the changes that store a document, with creation time `now_s`, for the user of the
-    /// new access key `key`. Returns no changes if the key's display name is taken or is not a
-    /// valid user name. Such a user is named after its access key id, which may not be a valid
-    /// document name.
+    /// Returns the changes that store a user document, with creation time `now_s`, for the newly
+    /// created access key `key`. Returns no changes if the key's display name is already taken or
+    /// is not a valid user name: the key's user is then named after the access key id, which may
+    /// not be a valid document name.
     pub fn record_creation(&self, key: Credential<'_>, now_s: u64) -> Result<Changes, IamError> {
         let (name, access_key) = (key.display_name, key.access_key);
         let directory =

@@ -12,7 +12,8 @@ const PART_COUNT: usize = 6;
 pub(super) enum Arn {
     /// `*`
     All,
-    /// The first five parts are literal, so the ARN can be matched as one string.
+    /// The first five parts have no wildcards or variables, so the whole ARN can be matched as one
+    /// string.
     SinglePattern(Pattern),
     /// One pattern per ARN part, so that a wildcard cannot match across parts.
     PerPart(Box<[Pattern; PART_COUNT]>),
@@ -50,7 +51,8 @@ impl Arn {
         Ok(Self::PerPart(parts))
     }
 
-    /// Rejects policy variables outside the resource part.
+    /// Rejects a pattern that has policy variables outside the last (resource) part. `text` is the
+    /// pattern's source text, for the error message.
     pub(super) fn check_variable_position(self, text: &str) -> Result<Self, ParseError> {
         match &self {
             Self::PerPart(parts) if parts[..PART_COUNT - 1].iter().any(Pattern::has_variable) => {
@@ -77,7 +79,7 @@ impl Arn {
             .is_some_and(|rest| rest.starts_with('/') || rest.is_empty() && pattern.is_literal())
     }
 
-    /// Whether the pattern names the bucket itself.
+    /// Whether the pattern is exactly the ARN of `bucket`, as opposed to objects in it.
     pub(super) fn is_bucket(&self, bucket: &str) -> bool {
         self.is_literal()
             && self.is_within_bucket(bucket)

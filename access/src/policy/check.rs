@@ -11,7 +11,7 @@ use crate::condition_keys::{
     KeyAvailability, availability, is_provider_key, with_dependent_actions,
 };
 
-/// A statement that has no effect at all, or no effect for one of its principals.
+/// Reports a statement that has no effect at all, or no effect for one of its principals.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Finding {
     /// The statement's label: `statement "ReadOnly"`, or `statement 2` (its position) if it has no
@@ -98,7 +98,7 @@ impl Policy {
     }
 }
 
-/// Whether all of the statement's actions are S3 actions.
+/// Whether the statement uses `Action` (not `NotAction`), and all of its actions start with `s3:`.
 fn has_only_s3_actions(statement: &Statement) -> bool {
     let actions = &statement.actions;
     !actions.is_negated
@@ -120,8 +120,8 @@ fn is_never_satisfied(statement: &Statement, condition: &Condition) -> bool {
             !with_dependent_actions(actions).any(|action| statement.covers_action(action))
         }
         Some(KeyAvailability::Absent) => true,
-        // S3 requests never supply these keys, but IAM and STS requests supply `aws:ResourceTag/`
-        // for users and roles.
+        // S3 requests never supply bucket tag keys. One of them, `aws:ResourceTag/`, is however
+        // supplied by IAM and STS requests, with the tags of a user or role.
         Some(KeyAvailability::BucketTag) => covers_only_s3 || key.starts_with("s3:"),
         // A key that is not an S3 condition key can still be supplied by IAM, STS or an identity
         // provider.

@@ -15,7 +15,7 @@ use std::cmp::Ordering;
 /// write the value with a leading slash, because some clients send it that way.
 pub const COPY_SOURCE: &str = "s3:x-amz-copy-source";
 
-/// One operator applied to one key.
+/// One condition operator applied to one condition key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Condition {
     /// The condition key, in lower case.
@@ -29,7 +29,8 @@ pub(super) struct Condition {
 /// How many of the request's values for a key must satisfy the condition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Quantifier {
-    /// The key must have a single value.
+    /// The operator has no `ForAllValues:` or `ForAnyValue:` prefix, so the request must have a
+    /// single value for the key.
     Single,
     All,
     Any,
@@ -146,7 +147,8 @@ impl Condition {
         if let Operator::Null(expected_missing) = &self.operator {
             return expected_missing.contains(&values.is_none());
         }
-        // A set that contains only empty strings counts as empty.
+        // For `ForAllValues` and `ForAnyValue`, a key whose values are all empty strings counts as
+        // missing.
         let values = values.filter(|values| {
             self.quantifier == Quantifier::Single || values.iter().any(|value| !value.is_empty())
         });
@@ -186,8 +188,8 @@ impl Condition {
         }
     }
 
-    /// Whether satisfying the condition requires the request to have one of the policy's values for
-    /// the key.
+    /// Whether the condition can hold only if the request has the key, with a value that matches
+    /// one listed in the policy.
     pub(super) fn requires_listed_value(&self) -> bool {
         !self.is_negated && !self.if_exists && self.quantifier != Quantifier::All
     }
@@ -207,7 +209,8 @@ fn split_negation(name: &str) -> (bool, &str) {
     }
 }
 
-/// Returns the values as strings. Numbers and booleans may be unquoted.
+/// Returns a condition key's values as strings. The policy may write numbers and booleans without
+/// quotes.
 fn scalar_strings(values: &Json) -> Result<Vec<&str>, ParseError> {
     fn scalar_string(value: &Json) -> Result<&str, ParseError> {
         match value {
@@ -296,7 +299,8 @@ impl Operator {
         }))
     }
 
-    /// Returns `None` if `value` has the wrong type for the operator.
+    /// Whether `value` matches any of the operator's values. Returns `None` if `value` has the
+    /// wrong type for the operator.
     fn matches(&self, value: &str, request: &Request<'_>) -> Option<bool> {
         Some(match self {
             Self::String(patterns) => patterns

@@ -32,7 +32,8 @@ impl Json {
         Ok(value)
     }
 
-    /// Returns a string as a one-element list, or the elements of a list of strings.
+    /// Accepts a string or a list of strings, and returns the strings. Returns `None` for any other
+    /// value.
     pub(super) fn as_strings(&self) -> Option<Vec<&str>> {
         match self {
             Self::String(text) => Some(vec![text]),

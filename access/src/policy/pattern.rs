@@ -105,8 +105,8 @@ impl Pattern {
             }))
     }
 
-    /// Whether `text` matches the pattern. A pattern never matches if one of its variables has no
-    /// value.
+    /// Whether `text` matches the pattern. A pattern never matches if one of its variables has
+    /// neither a value nor a default.
     pub(super) fn matches(&self, text: &str, request: &Request<'_>) -> bool {
         match self {
             Self::All => true,
@@ -128,7 +128,8 @@ impl Pattern {
         self.matches(&action.to_ascii_lowercase(), &request)
     }
 
-    /// Like [`Self::matches`], ignoring case.
+    /// Like [`Self::matches`], ignoring case. Wildcards are not supported: a pattern that has one
+    /// never matches.
     pub(super) fn matches_ignore_case(&self, text: &str, request: &Request<'_>) -> bool {
         let to_lowercase = |text: &str| text.to_lowercase();
         match self {
@@ -252,8 +253,8 @@ fn match_tokens(tokens: &[Token], text: &str, request: &Request<'_>) -> bool {
         return false;
     }
     let (mut tokens, mut text) = (tokens, text);
-    // Where to resume after a mismatch. Holds the tokens after the most recent `*`, and the
-    // remaining text at the start of the last attempt to match them.
+    // Where to resume after a mismatch: the tokens that follow the most recent `*`, and the text
+    // position at which they were last tried.
     let mut backtrack_point: Option<(&[Token], &str)> = None;
     loop {
         let next_state = match tokens.split_first() {
@@ -291,7 +292,8 @@ fn match_tokens(tokens: &[Token], text: &str, request: &Request<'_>) -> bool {
     }
 }
 
-/// Skips to the first position at which `tokens` could match.
+/// Returns the suffix of `text` that starts at the first position where `tokens` could match, or
+/// `None` if there is no such position.
 fn skip_to_candidate<'a>(tokens: &[Token], text: &'a str) -> Option<&'a str> {
     let Some(Token::Text(literal)) = tokens.first() else {
         return Some(text);

@@ -1,5 +1,5 @@
-//! Extracts the buckets and key prefixes that a policy names. A user who is not allowed to list
-//! everything can start browsing from these prefixes.
+//! Extracts the buckets and key prefixes that a policy names. They give a user who may not list all
+//! buckets or keys a place to start browsing.
 
 use super::Policy;
 use super::arn::Arn;

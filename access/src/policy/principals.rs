@@ -9,15 +9,15 @@ use crate::{ACCOUNT, Principal, PrincipalKind};
 pub(crate) enum PolicyPrincipal {
     /// `*`
     Wildcard,
-    /// Any principal of this cluster. An `Allow` for the account delegates the decision to the
-    /// requester's identity policies.
+    /// This cluster's account, which matches all of its principals. An `Allow` for the account
+    /// delegates the decision to the requester's identity policies.
     Account,
     /// A user, role or role session, identified by ARN.
     Arn(Box<str>),
     /// A principal that the policy names by ARN, but that is matched by unique id. `id` is the id
     /// of the user or role that had the ARN when the policy was stored.
     Bound { arn: Box<str>, id: Box<str> },
-    /// A bucket owner's canonical id.
+    /// A `CanonicalUser` entry: a user's canonical id.
     Canonical(Box<str>),
     /// An identity provider.
     Federated(Box<str>),
@@ -33,8 +33,8 @@ pub enum PrincipalMatch {
     /// The statement names only the account. The requester's identity policies must also allow the
     /// request.
     Account,
-    /// The statement names the role that the session assumed, or the user who requested the
-    /// session. The permissions boundary and session policies still apply.
+    /// The statement names the role that the requester assumed or, for a federated user, the user
+    /// who requested its token. The permissions boundary and session policies still apply.
     RoleOrIssuer,
     /// The statement's principal is `*`.
     Wildcard,
@@ -137,9 +137,9 @@ impl PolicyPrincipal {
                 }
                 _ => None,
             },
-            // A federated user carries its issuer's canonical id only so that its objects have an
-            // owner. A statement that names this id therefore does not match the federated user
-            // directly.
+            // A federated user carries the canonical id of its issuer (the user who requested its
+            // token) only so that its objects have an owner. A statement that names this id
+            // therefore does not match the federated user directly.
             Self::Canonical(id) => direct_match_if(
                 principal.issuer.is_none() && principal.canonical_id.as_deref() == Some(id),
             ),

@@ -9,8 +9,8 @@ use super::statement::Statement;
 use crate::{Context, Principal, Request};
 
 /// Condition keys that make a statement non-public when they are compared with fixed values. The
-/// requester cannot choose the value of any of these keys. AWS's list also includes the KMS key id.
-/// This list omits it, because the requester sets it in a header.
+/// requester cannot choose the value of any of these keys. Unlike AWS's list, this one omits the
+/// KMS key id, because the requester sets that in a header.
 const RESTRICTING_KEYS: [&str; 12] = [
     "aws:principalorgid",
     "aws:principalarn",
@@ -41,8 +41,9 @@ pub(super) fn is_public(statement: &Statement) -> bool {
 }
 
 fn restricts_access(condition: &Condition) -> bool {
-    // A condition that an anonymous request satisfies restricts nothing. Anonymous requests have
-    // values for some keys, such as `anonymous` for `aws:userid`.
+    // A condition that an anonymous request satisfies does not restrict access. Test this
+    // explicitly, because anonymous requests do have values for some keys: `aws:userid` is
+    // `anonymous`, for example.
     let (principal, context) = (Principal::anonymous(), Context::default());
     let anonymous_request = Request {
         principal: &principal,

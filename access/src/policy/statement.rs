@@ -14,14 +14,14 @@ use crate::Request;
 pub(super) enum PolicyKind {
     /// A user, group, role or session. The policy names no principal.
     Identity,
-    /// A bucket.
+    /// A bucket. The policy names both principals and resources.
     Resource,
     /// A role. The policy is the role's trust policy, and names no resource.
     Trust,
 }
 
-/// A list element such as `Action` or `NotAction`. It matches if any entry matches or, when
-/// negated, if no entry does.
+/// A statement element that holds a list, such as `Action` or `NotAction`. It matches if any entry
+/// matches or, when negated, if no entry does.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct MatchList<T> {
     pub(super) list: Box<[T]>,
@@ -43,12 +43,13 @@ pub(super) struct Statement {
     pub(super) is_allow: bool,
     /// `None` in identity policies, which apply to the identity that they are attached to.
     pub(super) principals: Option<MatchList<PolicyPrincipal>>,
-    /// Lower-case patterns. The request's action must also be in lower case.
+    /// Action patterns, in lower case. The request's action must be converted to lower case before
+    /// matching.
     pub(super) actions: MatchList<Pattern>,
     /// `None` in trust policies, which apply to their role.
     pub(super) resources: Option<MatchList<Arn>>,
-    /// Bigrams (pairs of adjacent bytes) that occur in every matching resource. Used to skip the
-    /// statement quickly for requests that cannot match.
+    /// Bigrams (pairs of adjacent bytes) that occur in every resource ARN that the statement
+    /// matches. Used to skip the statement quickly for requests that cannot match.
     resource_bigrams: Bigrams,
     pub(super) conditions: Box<[Condition]>,
 }

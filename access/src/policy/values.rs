@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 use time::{Date, Month};
 
-/// Numbers and times are stored as fixed-point integers, in billionths, so that comparisons are
-/// exact.
+/// Numbers and times are stored as fixed-point integers, so that comparisons are exact: numbers in
+/// billionths, and times in nanoseconds.
 const FIXED_POINT_SCALE: i128 = 1_000_000_000;
 const FRACTION_DIGITS_MAX: usize = 9;
 const INTEGER_DIGITS_MAX: usize = 20;
@@ -144,7 +144,8 @@ impl Network {
         }
     }
 
-    /// Whether S3 considers the network public: broader than /8 for IPv4, or /32 for IPv6.
+    /// Whether S3 considers the network public: its prefix is shorter than /8 for IPv4, or /32 for
+    /// IPv6.
     pub(super) fn is_public(&self) -> bool {
         match self.address {
             IpAddr::V4(_) => self.prefix_len < 8,

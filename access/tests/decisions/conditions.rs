@@ -2,8 +2,8 @@
 
 use crate::scenario::{Scenario, context, role_session_principal, user};
 
-/// A test case: the heading in AWS's documentation, the condition, the request's condition keys,
-/// and whether the condition holds. The headings are from
+/// A test case: the heading in AWS's documentation, the `Condition` element, the request's
+/// condition keys and values, and whether the condition is expected to hold. The headings are from
 /// <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_elements_condition_operators.html>.
 type Case = (
     &'static str,
@@ -596,7 +596,8 @@ fn resources_match_as_documented() {
     }
 }
 
-/// <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_variables.html#principaltable>
+/// The keys that describe the principal are listed in
+/// <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_variables.html#principaltable>.
 #[test]
 fn request_context_cannot_override_principal_condition_keys() {
     let condition_holds = |principal: &tenfour_access::Principal, condition: &str| {

@@ -144,7 +144,7 @@ impl Case {
         (*directory.identity_for_session(&session).unwrap()).clone()
     }
 
-    /// Authorizes the request with public access blocked.
+    /// Whether `caller` may make the case's request, with `RestrictPublicBuckets` enabled.
     fn allows(&self, caller: Caller) -> bool {
         let directory = self.directory();
         let identity = self.identity(&directory, caller);
@@ -232,9 +232,9 @@ fn condition() -> impl Strategy<Value = Value> {
     ];
     let string_condition = (select(operators), select(key_value_pairs))
         .prop_map(|(operator, (key, value))| json!({operator: {key: value}}));
-    // The only narrow network here, 10.0.0.0/8, must not contain the caller's address. A policy
-    // limited to a narrow network does not count as public, so it could allow an anonymous request
-    // even while public access is blocked.
+    // The caller's address must lie outside 10.0.0.0/8, the only network here that is narrow enough
+    // to make a policy non-public. Otherwise such a policy could allow an anonymous request even
+    // while public access is blocked.
     let address_condition = (
         select(vec!["IpAddress", "NotIpAddress"]),
         select(vec!["0.0.0.0/0", "128.0.0.0/1", "10.0.0.0/8"]),

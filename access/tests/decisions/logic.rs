@@ -7,7 +7,8 @@ const ALLOW_GET: &str = r#"{"Effect": "Allow", "Action": "s3:GetObject", "Resour
 const ALLOW_PUT: &str = r#"{"Effect": "Allow", "Action": "s3:PutObject", "Resource": "*"}"#;
 const DENY_ALL: &str = r#"{"Effect": "Deny", "Action": "s3:*", "Resource": "*"}"#;
 
-/// Builds a bucket policy statement for this principal.
+/// Builds a bucket policy statement. `principal` is a whole `Principal` or `NotPrincipal` element,
+/// including its name.
 fn bucket_statement(effect: &str, principal: &str) -> String {
     format!(
         r#"{{"Effect": "{effect}", {principal}, "Action": "s3:GetObject", "Resource": "arn:aws:s3:::data/*"}}"#
@@ -18,8 +19,8 @@ fn bucket_allow_statement(principal: &str) -> String {
     bucket_statement("Allow", &format!(r#""Principal": {principal}"#))
 }
 
-/// <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_evaluation-logic.html>,
-/// `policy-eval-denyallow`.
+/// See the section `policy-eval-denyallow` of
+/// <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_evaluation-logic.html>.
 #[test]
 fn explicit_deny_always_wins() {
     let (alice, public_allow, no_policies) = (
@@ -75,9 +76,9 @@ fn explicit_deny_always_wins() {
 }
 
 /// From AWS's page on policy evaluation logic: permissions are the intersection of the identity
-/// policies, the boundary and the session policies. If there are several session policies, only one
-/// of them must allow the request. For example, Amazon Cognito gives guests two session policies,
-/// one of which only allows sending metrics.
+/// policies, the boundary and the session policies. If there are several session policies, it is
+/// enough that one of them allows the request. Amazon Cognito relies on this: it gives guests two
+/// session policies, one of which allows nothing but sending metrics.
 #[test]
 fn boundaries_and_session_policies_restrict_access() {
     let no_policies = Scenario::default();
@@ -227,8 +228,8 @@ fn bucket_policy_applies_to_named_principals() {
         Principal::anonymous(),
     );
     let account = "000000000000";
-    // Each case has a `Principal` element, and whether it allows alice, bob, the role session and
-    // an anonymous requester.
+    // Each case has a `Principal` value, followed by the expected decisions for alice, bob, the
+    // role session and an anonymous requester.
     let cases = [
         (r#""*""#.to_owned(), [true, true, true, true]),
         (r#"{"AWS": "*"}"#.to_owned(), [true, true, true, true]),

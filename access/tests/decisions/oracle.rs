@@ -417,8 +417,8 @@ proptest! {
     }
 }
 
-/// This input would take a naive backtracking matcher exponential time. Matching must take O(text
-/// length × pattern length).
+/// A naive backtracking matcher would take exponential time on this input. Matching must take
+/// O(text length × pattern length) time.
 #[test]
 fn wildcard_matching_is_not_exponential() {
     let pattern = format!("{}b", "*a".repeat(120));

@@ -10,7 +10,8 @@ use tenfour_access::{
 
 const IAM_ARN_PREFIX: &str = "arn:aws:iam::000000000000";
 
-/// Builds a directory with one user and the role `Reader`.
+/// Builds a directory with one user, who has the given name, path and unique id, and the role
+/// `Reader`. The role's unique id is derived from `id` too.
 fn directory(name: &str, path: &str, id: &str) -> Directory {
     let entity = |name: &str, path: &str, id: &str| {
         format!(r#"{{"entity": {{"name": "{name}", "path": "{path}", "id": "{id}"}}}}"#)

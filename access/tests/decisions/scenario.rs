@@ -49,7 +49,8 @@ pub fn context(keys: &[(&str, &str)]) -> Context {
     context
 }
 
-/// The policies that apply to a request, each given as JSON statements. `""` means no policy.
+/// The policies that apply to a request, each given as comma-separated JSON statements. `""` means
+/// no policy.
 #[derive(Clone, Copy, Default)]
 pub struct Scenario<'a> {
     pub identity: &'a str,

@@ -45,7 +45,7 @@ pub struct Call {
     pub session: Option<Arc<Session>>,
     /// Properties of the request's connection, such as its source address and whether it uses TLS.
     pub request_context: RequestContext,
-    /// Condition keys for policy evaluation.
+    /// The global condition keys of this call, such as `aws:SourceIp`, for policy evaluation.
     pub context: Context,
 }
 

@@ -8,13 +8,13 @@ use tenfour_access::{
 };
 use tenfour_ops::requester::Verdict;
 
-/// Condition key that lists transitive session tags. Among a session's condition keys, it lists the
-/// tags that chained sessions inherit. Among a call's condition keys, it lists the tags to mark as
-/// transitive in the new session.
+/// Condition key that lists transitive session tags. It has two uses. In `Session::context`, it
+/// lists the tags that chained sessions inherit. In the condition keys of an STS call, it lists the
+/// tags that the call marks as transitive in the new session.
 pub const TRANSITIVE_TAG_KEYS: &str = "sts:TransitiveTagKeys";
 
-/// Returns the call's condition keys, plus the principal's tags and the condition keys of the
-/// session that signed the call.
+/// Returns the call's global condition keys, plus the principal's tags. If the call was signed with
+/// temporary credentials, also includes their session's condition keys.
 pub fn condition_keys(call: &Call, directory: &Directory, principal: &Principal) -> Context {
     let mut context = call.context.clone();
     let session_keys = call.session.iter().flat_map(|session| &session.context);
@@ -40,8 +40,8 @@ pub fn add_resource_tags(context: &mut Context, tags: &BTreeMap<String, String>)
     }
 }
 
-/// Evaluates only the caller's own policies. Root is allowed implicitly; other principals need an
-/// explicit allow.
+/// Evaluates only the caller's identity policies, permissions boundary and session policies, and no
+/// resource policy. Root is allowed implicitly; other principals need an explicit allow.
 pub fn evaluate_identity(
     identity: &Identity,
     action: &str,

@@ -1,8 +1,9 @@
-//! The interface between the admin API and the operators' commands (`tenfour status`, `top` and
-//! `admin`).
+//! The interface between the admin API and the CLI commands that a gateway runs for an operator
+//! (`tenfour status`, `tenfour top` and `tenfour admin`).
 //!
 //! The `cli` crate implements the commands, and passes them to the gateway as [`Commands`]. This
-//! crate authenticates, authorizes and audits each call, and sends its [`Event`]s to the client.
+//! crate authenticates, authorizes and audits each call, and sends the command's [`Event`]s to the
+//! client.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -10,13 +11,15 @@ use std::pin::Pin;
 
 /// The path below which each command is served, as in `/-/admin/v1/commands/admin/node/drain`.
 pub const PATH_PREFIX: &str = "/-/admin/v1/commands/";
-/// A client accepts this media type to receive all of a command's events, not just its result. Each
-/// event is one line of JSON. Empty lines keep the connection alive.
+/// A client lists this media type in its `Accept` header to receive all of a command's events
+/// instead of only the result. Each event is one line of JSON. Empty lines keep the connection
+/// alive.
 pub const EVENT_STREAM: &str = "application/x-ndjson";
 
 /// The commands that a gateway can run.
 pub trait Commands: Send + Sync + std::fmt::Debug {
-    /// Validates a call of the command `name`, such as `admin/node/drain`.
+    /// Validates the arguments of the command `name`, such as `admin/node/drain`, without running
+    /// it.
     fn prepare(
         &self,
         name: &str,
@@ -33,9 +36,11 @@ pub enum InvalidCommand {
     Arguments(String),
 }
 
-/// Receives a command's events. It may block while the client is slow.
+/// A callback through which a command emits its events. It blocks while the buffer for a slow
+/// client is full.
 pub type EventSink = Box<dyn Fn(Event) + Send + Sync>;
-/// A running command. It has a thread of its own, and is dropped if the client disconnects.
+/// A running command. The future is polled on a dedicated thread, and is dropped if the client
+/// disconnects.
 pub type CommandFuture = Pin<Box<dyn Future<Output = Outcome>>>;
 
 /// A command whose arguments are valid, but that has not been authorized yet.
@@ -49,7 +54,8 @@ pub struct PreparedCommand {
     pub start: Box<dyn FnOnce(Caller, EventSink) -> CommandFuture + Send>,
 }
 
-/// The caller's rights beyond the command's own action.
+/// The caller's permissions that a command may need to check, in addition to
+/// `PreparedCommand::action`.
 #[derive(Clone, Copy, Debug)]
 pub struct Caller {
     pub is_root: bool,
@@ -63,9 +69,9 @@ pub struct Caller {
 pub enum Event {
     /// Lines of the command's text output.
     Output(String),
-    /// A message that is not part of the output.
+    /// A status message for the operator, shown separately from the command's output.
     Notice(String),
-    /// A line that replaces the previous `Progress`.
+    /// A progress line, which replaces the previous one on the client's terminal.
     Progress(String),
     /// The output as JSON.
     Result(Value),
@@ -78,7 +84,8 @@ pub enum Event {
 #[serde(tag = "outcome", rename_all = "snake_case")]
 pub enum Outcome {
     Succeeded,
-    /// The command ran, and its output reports a failed check.
+    /// The command ran to completion, but a check that it performed failed. Its output has the
+    /// details.
     CheckFailed,
     Failed {
         message: String,

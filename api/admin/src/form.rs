@@ -20,7 +20,7 @@ const FORM_BYTES_MAX: u64 = 1 << 20;
 /// Maximum number of parameters in a call.
 const PARAMETERS_MAX: usize = 10_000;
 
-/// A raw request body and its parsed parameters.
+/// A call's raw body, which may be a form or JSON, and the call's parsed parameters.
 pub struct Form {
     pub bytes: Bytes,
     /// Parameters from the query string and the body.
@@ -103,7 +103,8 @@ fn parse_parameters(sources: &[&[u8]]) -> Result<Parameters, ApiError> {
     let pairs = sources.iter().copied().flat_map(form_urlencoded::parse);
     Ok(pairs
         .map(|(name, value)| {
-            // Some editors start a policy file with a byte order mark.
+            // Strip a byte order mark from policy documents, because some editors start a file with
+            // one.
             let is_policy = name == "Policy" || name.ends_with("PolicyDocument");
             let text = value.strip_prefix('\u{feff}').filter(|_| is_policy);
             (name.into_owned(), text.unwrap_or(&value).to_owned())

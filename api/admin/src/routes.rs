@@ -1,4 +1,4 @@
-//! Plugs the APIs and the console into an S3 listener.
+//! Adds the IAM, STS and admin APIs and the console to an S3 listener.
 
 use crate::commands::Commands;
 use crate::console::{self, Console, ConsoleConfig};
@@ -25,8 +25,8 @@ pub struct AdminConfig {
     /// by default.
     pub identity_providers: Vec<IdentityProviderConfig>,
     pub deployment: Deployment,
-    /// The metrics history for the console's charts. Stays empty unless [`History::record`] is
-    /// running.
+    /// The metrics history for the console's charts. It stays empty unless a task runs
+    /// [`History::record`].
     pub history: History,
     /// The console's settings. Set only on the console's listener.
     pub console: Option<ConsoleConfig>,

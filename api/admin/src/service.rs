@@ -1,4 +1,4 @@
-//! The two services that use the AWS query protocol.
+//! IAM and STS, the two services that use the AWS query protocol.
 
 /// The service that a call is addressed to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -1,6 +1,6 @@
-//! Verifies Signature Version 4 for IAM, STS and admin calls. (The s3s library verifies only S3
-//! requests.) The signature is in a header or in the query. It covers the method, path, query,
-//! headers and body.
+//! Verifies Signature Version 4 for IAM, STS and admin calls, because the s3s library verifies only
+//! S3 requests. The signature is in the `Authorization` header or in the query. It covers the
+//! method, path, query, signed headers and body.
 //!
 //! The credential scope may name any region, because IAM clients sign for us-east-1 regardless of
 //! the cluster's region.
@@ -37,8 +37,8 @@ struct SignatureParams {
     signed_headers: Vec<String>,
     signature: String,
     timestamp: String,
-    /// How long the signature is valid. Set only for a signature in the query (a presigned
-    /// request).
+    /// How long after `timestamp` the signature is valid. Set only for a presigned request, whose
+    /// signature is in the query.
     expires_in: Option<Duration>,
 }
 

@@ -32,8 +32,8 @@ pub fn acl_controls(settings: &BucketSettings) -> AclControls {
     }
 }
 
-/// Rejects grants to unknown users. Also rejects grants to access keys of IAM users, because IAM
-/// users get access only through policies.
+/// Rejects grants to unknown users. A grantee is identified by an access key id. Also rejects
+/// grants to the access keys of IAM users, because IAM users get access only through policies.
 fn check_grantees(requested_acl: &RequestedAcl, config: &Config) -> Result<(), AclError> {
     let is_valid_grantee = |grantee_id: &str| {
         let identity = directory(config).identity_for_key(grantee_id);
@@ -47,8 +47,9 @@ fn check_grantees(requested_acl: &RequestedAcl, config: &Config) -> Result<(), A
     }
 }
 
-/// Validates the requested ACL of a new object and adds it to `headers`. If no ACL is requested,
-/// only the user who writes the object gets access.
+/// Validates the requested ACL of a new object, and adds it to `headers` if the bucket has ACLs
+/// enabled. Adds nothing if the request asks for the default ACL, which grants access only to the
+/// user who writes the object.
 pub async fn apply_new_object_acl(
     backend: &dyn Backend,
     access_request: &AccessRequest,
@@ -122,8 +123,8 @@ pub async fn init_bucket(
 ) -> Result<(), Rejection> {
     let config = backend.refresh_config().await?;
     let bucket_arn = format!("arn:aws:s3:::{bucket_name}");
-    // Authorize `s3:CreateBucket` first, because the audit log labels a request with the first
-    // action that was authorized.
+    // Authorize `s3:CreateBucket` first, because the audit log records a request under the first
+    // action that was checked for it.
     requester.authorize(&config, "s3:CreateBucket", &bucket_arn)?;
     let extra_actions = [
         (ownership.is_some(), "s3:PutBucketOwnershipControls"),

@@ -10,9 +10,9 @@ pub type Actions = &'static [&'static str];
 pub const PUT_OBJECT: &str = "s3:PutObject";
 /// Allows reading objects. Also required for conditional writes that compare the object's ETag.
 pub const GET_OBJECT: &str = "s3:GetObject";
-/// Allows the requester to learn which keys exist.
+/// Allows listing objects, and thereby learning whether a key exists.
 pub const LIST_BUCKET: &str = "s3:ListBucket";
-/// Allows the requester to learn which versions exist.
+/// Allows listing object versions, and thereby learning whether a version exists.
 pub const LIST_VERSIONS: &str = "s3:ListBucketVersions";
 /// Allows removing or shortening a governance-mode retention.
 pub const BYPASS_GOVERNANCE: &str = "s3:BypassGovernanceRetention";

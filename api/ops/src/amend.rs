@@ -8,12 +8,13 @@ use tenfour_metadata_client::api::IndexCommand;
 use tenfour_metadata_client::api::index::{AttributeChange, EventKind, IndexDone};
 use tenfour_types::{CommandId, ObjectKey, VersionId, VersionRef};
 
-/// Maximum number of attempts. An attempt can fail because a concurrent policy change made the
-/// authorization depend on the object's tags; the retry then reads the tags.
+/// Maximum number of attempts to change the attributes. A failed attempt is retried only if the
+/// authorization depends on the object's tags or ACL, for example because a policy changed
+/// meanwhile. The retry reads the object first.
 const ATTEMPTS_MAX: usize = 4;
 
-/// Applies `change` to `version`, or to the current version if `version` is `None`. Returns the
-/// version id if the bucket is versioned.
+/// Applies `change` to the object version `version`, or to the current version if it is `None`.
+/// Returns the id of the changed version, unless versioning has never been enabled on the bucket.
 pub async fn change_attributes(
     backend: &dyn Backend,
     access_request: &AccessRequest,
@@ -26,8 +27,8 @@ pub async fn change_attributes(
         let access_request =
             &*reading::with_object_state(backend, access_request, key, version).await?;
         let result = if access_request.is_object_absent() {
-            // The request was authorized while the object did not exist, so it must not modify an
-            // object created since then.
+            // The authorization assumed that the object does not exist, so the request must not
+            // modify an object that has been created since.
             Err(not_found_error(backend, access_request, key, version).await)
         } else {
             commit_attribute_change(backend, access_request, key, version, &change).await
@@ -77,7 +78,8 @@ async fn commit_attribute_change(
     version: Option<VersionRef>,
     change: &AttributeChange,
 ) -> Result<Option<VersionId>, OpError> {
-    // Records whether the bucket had versions when the command was last built and authorized.
+    // Whether the bucket's versioning was enabled or suspended when the command was last built and
+    // authorized.
     let has_versions = AtomicBool::new(false);
     let build_command = |bucket: &AuthorizedBucket, _: CommandId| {
         has_versions.store(bucket.has_versions(), Ordering::Relaxed);

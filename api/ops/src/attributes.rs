@@ -1,6 +1,6 @@
-//! The mutable attributes of an object version: tags, retention, legal hold and storage class.
-//! Clients send attributes as headers, and the gateway keeps them as headers until it stores the
-//! object.
+//! The attributes of an object version: tags, retention, legal hold, storage class, ACL and
+//! encryption parameters. While a write is in progress, the gateway carries them in the object's
+//! header list. `split` separates them from the other headers when the object is stored.
 
 use crate::dates::{iso_date, parse_iso_date};
 use crate::rejection::Rejection;
@@ -26,8 +26,8 @@ const TAGGING_COUNT_HEADER: &str = "x-amz-tagging-count";
 const ACL_HEADER: &str = "x-amz-access-control-policy";
 /// Internal header with the encryption parameters and wrapped key. Clients cannot send it.
 const ENCRYPTION_HEADER: &str = "x-tenfour-encryption";
-/// Internal header with the SSE-KMS key name exactly as the client specified it. The parts of a
-/// multipart upload are checked against this name. The header is not stored with the object, and
+/// Internal header with the SSE-KMS key name exactly as the client specified it. The authorization
+/// of each part of a multipart upload uses this name. The header is not stored with the object, and
 /// clients cannot send it.
 const KEY_NAME_HEADER: &str = "x-tenfour-encryption-key-name";
 const ATTRIBUTE_HEADERS: [&str; 5] = [
@@ -41,8 +41,8 @@ const ATTRIBUTE_HEADERS: [&str; 5] = [
 /// The default storage class.
 pub const STANDARD_STORAGE_CLASS: &str = "STANDARD";
 /// Accepted storage classes. Objects of all classes are stored and served in the same way. Archive
-/// classes are rejected, because clients would expect to have to restore such objects before
-/// reading them.
+/// classes are rejected, because clients expect that objects in those classes must be restored
+/// before they can be read.
 const STORAGE_CLASSES: [&str; 7] = [
     STANDARD_STORAGE_CLASS,
     "REDUCED_REDUNDANCY",
@@ -60,7 +60,7 @@ pub const BUCKET_TAGS_MAX: usize = 50;
 const TAG_NAME_CHARS_MAX: usize = 128;
 const TAG_VALUE_CHARS_MAX: usize = 256;
 
-/// Whether the lower-case header `name` carries an attribute.
+/// Whether the lower-case header `name` is one through which clients set an attribute.
 pub fn is_attribute_header(name: &str) -> bool {
     ATTRIBUTE_HEADERS.contains(&name)
 }
@@ -138,8 +138,9 @@ pub fn key_name(headers: &Headers) -> Option<&str> {
     headers.get(KEY_NAME_HEADER)
 }
 
-/// Rejects attribute headers if the cluster's feature level is too low. Processes of older releases
-/// would store the attributes as ordinary headers.
+/// Rejects attribute and encryption headers if the cluster's feature level is below
+/// `OBJECT_VERSIONING_LEVEL`. At that level, processes of older releases may still run, and would
+/// store the attributes as ordinary headers.
 pub fn check_feature_level(headers: &Headers, feature_level: Level) -> Result<(), LevelTooLow> {
     let has_attributes = || split(headers.clone()).1 != Attributes::default();
     let needs_feature_level = |name: &str| is_attribute_header(name) || name == ENCRYPTION_HEADER;

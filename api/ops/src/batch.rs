@@ -1,8 +1,8 @@
 //! Batched reads, shared by the native protocol's `GetMany` and HTTP's `?bundle`.
 //!
-//! The keys are looked up together. Each key is then authorized separately, against a configuration
-//! that is at least as new as the one that its lookup saw. Every key gets the result that a single
-//! GET would get.
+//! The object keys are looked up together. Each key is then authorized separately, against a
+//! cluster configuration that is at least as new as the one in effect at the lookup. Every key gets
+//! the result that a single GET would get.
 
 use crate::encryption::{ReadScope, unlock};
 use crate::reading::{self, must_hide_absence};
@@ -16,15 +16,16 @@ use tenfour_metadata_client::api::Config;
 use tenfour_types::limits::CRC_BLOCK_BYTES;
 use tenfour_types::{Attributes, ObjectKey};
 
-/// Maximum number of concurrent opens that need a separate lookup or a call to a key service.
+/// Maximum number of objects that a batch opens concurrently, among those that need their own
+/// metadata lookup or a call to a key service.
 const CONCURRENT_OPENS_MAX: usize = 32;
-/// Approximate maximum size of a window: the objects that a batch fetches together before it sends
-/// them.
+/// A batch fetches the data of several objects together, and then sends them. Such a group of
+/// objects is a window. This is its approximate maximum size.
 const WINDOW_BYTES_MAX: u64 = 16 << 20;
 
 /// One read of a batch.
 pub struct BatchRead {
-    /// The request for `s3:GetObject` on this key.
+    /// The `s3:GetObject` request to authorize for this key.
     pub access: AccessRequest,
     pub key: ObjectKey,
     pub range: ReadRange,
@@ -114,8 +115,9 @@ pub async fn open_many(
     results.into_iter().flatten().collect()
 }
 
-/// Decides whether the requester may learn the result of a lookup. Returns `None` if the decision
-/// needs a separate lookup of this key.
+/// Authorizes a read, given the result of the batched lookup. Returns that result if the requester
+/// may see it, and an access error if not. Returns `None` if the decision needs a separate lookup
+/// of this key.
 fn authorize_lookup_result(
     backend: &dyn Backend,
     config: &Config,
@@ -125,10 +127,12 @@ fn authorize_lookup_result(
     let attributes = match &result {
         Ok(object) => Some(&object.attributes),
         Err(ReadError::NoSuchKey | ReadError::DeleteMarker { .. }) => None,
-        // These errors say nothing about the object.
+        // These errors reveal nothing about the object, so they can be returned without
+        // authorization.
         Err(ReadError::Access(_) | ReadError::Metadata(_)) => return Some(result),
-        // Other errors may reveal the object's size, but do not carry the attributes that policies
-        // may need for the decision.
+        // Other errors, such as an invalid range, may reveal the object's size, so they need
+        // authorization. They lack the object attributes that policies may depend on, so the key
+        // must be looked up separately.
         Err(_) => return None,
     };
     let decision = read.authorize(config, attributes);
@@ -155,16 +159,17 @@ async fn open_and_unlock(
     Ok(object)
 }
 
-/// Takes the next objects, up to `WINDOW_BYTES_MAX` but at least one, and prefetches the start of
-/// their data. An object whose prefetch fails is replaced by the error. Returns an empty list when
-/// no objects remain.
+/// Takes the next objects, up to a total size of `WINDOW_BYTES_MAX` but at least one object, and
+/// prefetches the start of their data. An object whose prefetch fails is replaced by the error.
+/// Returns an empty list when no objects remain.
 pub async fn next_window(
     backend: &dyn Backend,
     objects: &mut std::vec::IntoIter<OpenResult>,
 ) -> Vec<OpenResult> {
     let mut window_bytes = 0;
     let fitting_objects = objects.as_slice().iter().take_while(|result| {
-        // Add one checksum block per object, because nodes send whole blocks.
+        // Allow for one extra CRC block per object, because nodes send whole blocks even if the
+        // range is unaligned.
         window_bytes += result.as_ref().map_or(0, |object| {
             object.range.1 - object.range.0 + CRC_BLOCK_BYTES as u64
         });

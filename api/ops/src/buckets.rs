@@ -19,8 +19,8 @@ use tenfour_types::{BucketId, BucketName, ObjectKey, Versioning};
 /// batches commands that arrive together.
 const CONCURRENT_ABORTS_MAX: usize = 64;
 
-/// Returns the user that owns an identity's buckets: the user named by the identity's owner id, or
-/// root if it has no owner id. IAM users, for example, have no owner id.
+/// Returns the user that owns the buckets that `identity` creates: the user in `Identity::owner`,
+/// or root if that field is `None`, as it is for roles and IAM users.
 pub(super) fn bucket_owner(config: &Config, identity: &Identity) -> Result<User, AccessError> {
     let owner_user = identity
         .owner
@@ -32,8 +32,8 @@ pub(super) fn bucket_owner(config: &Config, identity: &Identity) -> Result<User,
         .ok_or(AccessError::Denied)
 }
 
-/// Returns the user that owns the requester's buckets, and those buckets, sorted by name. Root, and
-/// identities that have no owner id, see all buckets.
+/// Returns the user that owns the requester's buckets (see `bucket_owner`), and that user's
+/// buckets, sorted by name. If that user is root, returns all buckets.
 pub async fn list(
     backend: &dyn Backend,
     requester: &Requester,
@@ -56,8 +56,8 @@ pub async fn list(
     Ok((user, buckets.into_iter().cloned().collect()))
 }
 
-/// Creates a bucket with initial settings. It belongs to the requester, or to root if the requester
-/// has no owner id.
+/// Creates a bucket with initial settings. The bucket belongs to the requester, or to root if the
+/// requester is a role or an IAM user.
 pub async fn create(
     backend: &dyn Backend,
     requester: &Requester,
@@ -79,8 +79,8 @@ pub async fn create(
     }
     let owner = bucket_owner(&config, &identity)?.access_key;
     let created_ms = now_ms();
-    // Use `CreateBucket` when there are no settings, because every cluster feature level supports
-    // it.
+    // If the settings are the defaults, use `CreateBucket`, which every cluster feature level
+    // supports.
     let command = if settings == BucketSettings::default() {
         ClusterCommand::CreateBucket {
             name,
@@ -155,8 +155,8 @@ pub async fn remove(backend: &dyn Backend, access_request: &AccessRequest) -> Re
     {
         return Err(OpError::BucketNotEmpty);
     }
-    // Abort the multipart uploads, unless an earlier DeleteBucket left the bucket closed. A closed
-    // bucket rejects commands until it is removed or reopened below.
+    // If the bucket has multipart uploads but no objects, abort the uploads. Skip this step if an
+    // earlier DeleteBucket left the bucket closed, because a closed bucket rejects aborts.
     if state == BucketState::Open && !is_empty(backend, access_request, bucket_id).await? {
         ensure_no_objects(backend, access_request).await?;
         abort_uploads(backend, access_request).await?;
@@ -262,8 +262,8 @@ async fn is_empty(
                 _ => return Err(OpError::unexpected("IsEmpty")),
             }
         }
-        // If a metadata group was split during the scan, the scan may have missed the new group, so
-        // start again.
+        // If a metadata group was split meanwhile, the loop above may have missed the new group, so
+        // check all groups again.
         if backend.index_groups() == groups {
             return Ok(true);
         }

@@ -1,8 +1,8 @@
 //! S3's five kinds of object checksum, and multipart ETags.
 //!
-//! Checksums are computed while the data is still in the CPU cache, for every kind of data source.
-//! Each checksum costs one pass over the data, so only those that were requested or must be stored
-//! are computed.
+//! Whatever the source of the data, checksums are computed while the data is still in the CPU
+//! cache. Each checksum costs one pass over the data, so only those that were requested or must be
+//! stored are computed.
 
 use crate::transfer::ComputedDigests;
 use aws_lc_rs::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256};
@@ -117,8 +117,8 @@ impl Hasher {
     }
 }
 
-/// Computes all required checksums of an object or part. CRC-64/NVME is not computed here, because
-/// the erasure encoder already provides it.
+/// Computes all required checksums of an object or part. CRC-64/NVME has no hasher (`None`),
+/// because the erasure encoder already computes it.
 pub struct Hashers {
     hashers: Vec<(ChecksumKind, Option<Hasher>)>,
 }
@@ -275,7 +275,7 @@ mod tests {
             md5: md5::Md5::digest(bytes).into(),
             parts: None,
         };
-        // Computed with Python's hashlib.
+        // The expected ETag was computed with Python's hashlib.
         let etag = multipart_etag([compute_etag(b"a"), compute_etag(b"b")]);
         assert_eq!(etag.to_string(), "96e024ba2074fe77e8e965ba43a704be-2");
     }

@@ -49,12 +49,12 @@ const HEADER_CONDITION_KEYS: [(&str, &str); 21] = [
 ];
 const DAY_MS: i128 = 86_400_000;
 
-/// A condition key and a value.
+/// A policy condition key, and the value that the request gives it.
 pub type ConditionValue = (String, String);
 
 /// Returns the condition keys for a request's headers. `get_header` returns the value of a header,
-/// given its lower-case name. For protocols other than HTTP, it returns the equivalent request
-/// field.
+/// given its lower-case name. For protocols other than HTTP, `get_header` returns the equivalent
+/// request field.
 pub fn from_headers<T: AsRef<str>>(get_header: impl Fn(&str) -> Option<T>) -> Vec<ConditionValue> {
     let header_value = |name: &str| get_header(name).map(|value| value.as_ref().to_owned());
     let to_condition_value = |(header_name, condition_key): &(&str, &str)| {
@@ -133,7 +133,8 @@ pub fn from_version(version_id: Option<&str>) -> Vec<ConditionValue> {
 /// headers.
 pub fn from_precondition(precondition: &Precondition) -> Vec<ConditionValue> {
     let (key, value) = match precondition {
-        // Version preconditions are only used internally, so they have no condition key.
+        // `Precondition::Version` is used only by the gateway itself, never by clients, so it has
+        // no condition key.
         Precondition::None | Precondition::Version(_) => return Vec::new(),
         Precondition::Absent => ("s3:if-none-match", "*".to_owned()),
         Precondition::Present => ("s3:if-match", "*".to_owned()),
@@ -145,8 +146,9 @@ pub fn from_precondition(precondition: &Precondition) -> Vec<ConditionValue> {
     vec![(key.to_owned(), value)]
 }
 
-/// Returns `s3:ObjectCreationOperation`. A policy that requires conditional writes uses this key to
-/// exempt the multipart operations that cannot carry a precondition.
+/// Returns `s3:ObjectCreationOperation`, which is `false` for the multipart operations that cannot
+/// carry a precondition. A policy that requires conditional writes uses this key to exempt those
+/// operations.
 pub fn from_operation(operation: &str) -> Vec<ConditionValue> {
     let creates_object = match operation {
         "PutObject" | "PostObject" | "CopyObject" | "CompleteMultipartUpload" => true,

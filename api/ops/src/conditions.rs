@@ -62,7 +62,7 @@ pub enum IfRange {
     ETag(ETag),
     /// The exact modification time, in seconds since the Unix epoch.
     Date(i64),
-    /// A validator that no object can match.
+    /// A value that can match no object, such as an ETag that is not in this store's format.
     Never,
 }
 

@@ -7,8 +7,8 @@
 //!
 //! A copy is the only request that holds memory in one pipeline while it waits for memory in the
 //! other. Two measures keep that from causing a deadlock. First, the number of concurrent copies is
-//! limited to what fits in the pipelines' memory. Second, the first stripe is moved out of the GET
-//! pipeline's buffers before the PUT pipeline allocates.
+//! limited to what fits in the pipelines' memory. Second, the source's first stripe is copied to
+//! the heap, which frees its GET buffers, before the PUT pipeline allocates memory.
 
 use crate::checksum::Hashers;
 use crate::condition_keys;
@@ -225,14 +225,14 @@ impl RelaySource {
         }
     }
 
-    /// Returns the cause of a failed write: the read error if reading the source failed, and
-    /// otherwise `error`.
+    /// Returns the underlying cause of the write error `error`: the read error if reading the copy
+    /// source failed, and otherwise `error` itself.
     pub fn root_cause(self, error: WriteError) -> OpError {
         self.read_error.map_or(error.into(), OpError::Read)
     }
 
-    /// Copies at least the first `prefetch_bytes` (or all data, if there is less) into a heap
-    /// buffer, which releases the GET pipeline's memory.
+    /// Copies at least the first `prefetch_bytes` bytes (or all data, if there is less) to the
+    /// heap, so that the GET pipeline can free the buffers that held them.
     async fn prefetch(&mut self, prefetch_bytes: usize) -> Result<(), ReadError> {
         let prefetch_bytes = usize::try_from(self.size)
             .unwrap_or(usize::MAX)

@@ -32,8 +32,8 @@ pub struct Counters {
     pub receive: Stage,
     /// Time spent on erasure coding and checksum computation.
     pub encode: Stage,
-    /// Time spent on MD5 hashing, mostly on dedicated threads. One hashing step processes several
-    /// streams in parallel, and counts as one execution of the stage.
+    /// Time spent on MD5 hashing, mostly on dedicated threads. One hashing step advances the MD5 of
+    /// several request bodies (streams) in parallel, and counts as one execution of the stage.
     pub hash: Stage,
     /// Bytes processed by the `hash` stage.
     pub hash_bytes: AtomicU64,
@@ -41,8 +41,8 @@ pub struct Counters {
     /// `hash_bytes` divided by this value is the average number of streams hashed in parallel.
     pub hash_step_bytes: AtomicU64,
     /// Time from the end of encoding until all 14 shards are durable and the MD5 is computed. For a
-    /// small object that shares a stripe, this is the time until the object is durable, including
-    /// any wait for the previous shared stripe to be written.
+    /// small object that is packed into a shared stripe, the time until the object is durable,
+    /// including any wait for the previous shared stripe to be written.
     pub fanout: Stage,
     /// Time spent writing stripes that are shared by small objects.
     pub pack: Stage,
@@ -58,9 +58,9 @@ pub struct Counters {
     pub puts: AtomicU64,
     /// Reads of objects or ranges.
     pub gets: AtomicU64,
-    /// Stripe reads that were shared with concurrent requests for the same bytes.
+    /// Stripe reads that reused the result of a concurrent read of the same bytes.
     pub shared_reads: AtomicU64,
-    /// Requests to nodes that each fetched several ranges for a batch of reads.
+    /// Requests to storage nodes that fetched several ranges at once, on behalf of a batched read.
     pub batched_fetches: AtomicU64,
     /// Stripes that became durable.
     pub stripes: AtomicU64,
@@ -68,7 +68,7 @@ pub struct Counters {
     pub shared_stripes: AtomicU64,
     /// Objects stored in shared stripes.
     pub packed_objects: AtomicU64,
-    /// Small objects that were repacked into new stripes.
+    /// Small objects that were moved from their shared stripes into new ones.
     pub repacked_objects: AtomicU64,
     /// Shards written to a second disk because the first was slow.
     pub write_hedges: AtomicU64,
@@ -85,7 +85,7 @@ pub struct Counters {
     pub direct_reads: AtomicU64,
     /// Bytes that nodes wrote directly into clients' memory.
     pub direct_bytes: AtomicU64,
-    /// Bytes of direct reads that the gateway had to send itself.
+    /// Bytes of direct reads that the gateway had to send itself, instead of the nodes.
     pub direct_fallback_bytes: AtomicU64,
     /// Chunks of direct reads that a node failed to deliver, or did not deliver in time.
     pub direct_failures: AtomicU64,
@@ -122,9 +122,9 @@ pub struct Counters {
     pub handles: Arc<HandleCounters>,
     /// Versions and uploads examined by lifecycle scans.
     pub lifecycle_rows: AtomicU64,
-    /// Objects that expired.
+    /// Current object versions that lifecycle rules expired.
     pub lifecycle_objects: AtomicU64,
-    /// Noncurrent versions that expired.
+    /// Noncurrent versions that lifecycle rules expired.
     pub lifecycle_versions: AtomicU64,
     /// Delete markers removed because their key had no other versions.
     pub lifecycle_markers: AtomicU64,
@@ -133,8 +133,8 @@ pub struct Counters {
 }
 
 impl Counters {
-    /// Returns the name and current value of every counter. Names ending in `_nanos` are times, and
-    /// names ending in `_bytes` are sizes; the rest are counts.
+    /// Returns the name and current value of each exported counter. Names ending in `_nanos` are
+    /// times, and names ending in `_bytes` are sizes; the rest are counts.
     pub fn snapshot(&self) -> Vec<(String, u64)> {
         let mut values = Vec::new();
         let mut add_counter =
@@ -264,7 +264,7 @@ impl Stage {
         }
     }
 
-    /// Records one run of the stage.
+    /// Records one execution of the stage.
     pub fn add(&self, wall_nanos: u64, busy_nanos: u64) {
         self.count.fetch_add(1, Ordering::Relaxed);
         self.wall_nanos.fetch_add(wall_nanos, Ordering::Relaxed);

@@ -11,16 +11,16 @@ use tenfour_metadata_client::api::IndexCommand;
 use tenfour_metadata_client::api::index::{DeleteConditions, EventKind, IndexDone, NewVersion};
 use tenfour_types::{Attributes, CommandId, ObjectKey, VersionId, VersionRef};
 
-/// Maximum number of commands in flight per DeleteObjects request. Concurrency helps because the
-/// metadata service batches commands that arrive together.
+/// Maximum number of metadata commands in flight per DeleteObjects request. Concurrency helps
+/// because the metadata service batches commands that arrive together.
 const CONCURRENT_DELETES_MAX: usize = 64;
 
 /// An object or version to delete.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Deletion {
     pub key: ObjectKey,
-    /// The version to delete permanently. `None` deletes the current object; in a versioned bucket,
-    /// that adds a delete marker and keeps all versions.
+    /// The version to delete permanently. If `None`, deletes the current object. In a versioned
+    /// bucket, that only adds a delete marker and keeps all versions.
     pub version: Option<VersionRef>,
     pub conditions: DeleteConditions,
     /// Whether to bypass governance-mode retention.
@@ -58,7 +58,8 @@ impl Deletion {
         };
         let notification = bucket.notification(event_kind, &key, deleted_at_ms);
         // Prefer the simpler `DeleteObject` command, because every cluster feature level supports
-        // it. It suffices only for a plain deletion in an unversioned bucket.
+        // it. It can express only a deletion in an unversioned bucket that raises no event and has
+        // no condition other than `conditions.object`.
         if notification.is_none()
             && !bucket.has_versions()
             && has_only_object_precondition
@@ -120,7 +121,8 @@ pub async fn delete_one(
         bypass_governance,
         ..deletion.clone()
     };
-    // Records whether the bucket had versions when the command was last built and authorized.
+    // Whether the bucket's versioning was enabled or suspended when the command was last built and
+    // authorized.
     let has_versions = AtomicBool::new(false);
     let build_command = |bucket: &AuthorizedBucket, _: CommandId| {
         has_versions.store(bucket.has_versions(), Ordering::Relaxed);

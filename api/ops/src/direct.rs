@@ -1,9 +1,10 @@
-//! The interface between a front end and the data path for direct reads, in which nodes write an
-//! object's bytes into the client's memory ([`tenfour_types::direct`]).
+//! The interface for direct reads between a protocol front end and the gateway's data path. In a
+//! direct read, storage nodes write an object's bytes into the client's memory
+//! ([`tenfour_types::direct`]).
 //!
 //! The data path knows which node holds each chunk, and tells the nodes to send the chunks. The
-//! front end obtains a destination in the client's memory for each chunk, and sends any chunks that
-//! no node has delivered. The two sides interact through
+//! front end obtains a destination in the client's memory for each chunk, and itself sends any
+//! chunks that no node has delivered. The two sides interact through
 //! [`DirectStripe`](crate::transfer::DirectStripe).
 
 use tenfour_rdma::Provider;
@@ -11,8 +12,8 @@ use tenfour_types::direct::ClientAccess;
 
 /// Default for [`DirectReadSettings::min_bytes`].
 pub const MIN_BYTES_DEFAULT: u64 = 1 << 20;
-/// Default for [`DirectReadSettings::window_bytes`]: five full stripes, which keep a 400 Gbit/s
-/// port busy during a disk read of 1 ms.
+/// Default for [`DirectReadSettings::window_bytes`]: five full stripes, which is enough to keep a
+/// 400 Gbit/s port busy for the 1 ms that a disk read takes.
 pub const WINDOW_BYTES_DEFAULT: u32 = 50 << 20;
 
 /// A gateway's limits for direct reads.
@@ -20,8 +21,9 @@ pub const WINDOW_BYTES_DEFAULT: u32 = 50 << 20;
 pub struct DirectReadSettings {
     /// Minimum range size for a direct read. Shorter ranges pass through the gateway.
     pub min_bytes: u64,
-    /// Maximum bytes in flight from the nodes to one client: requested, but not delivered yet. This
-    /// bounds incast at the client's port. Zero disables direct reads.
+    /// Maximum number of bytes that nodes have been told to send to one client but have not
+    /// delivered yet. This limits incast congestion at the client's network port. Zero disables
+    /// direct reads.
     pub window_bytes: u32,
 }
 
@@ -48,9 +50,10 @@ impl Default for DirectReadSettings {
 /// How nodes reach a client in a direct read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ClientRoute {
-    /// The client connects to the nodes' listeners for this fabric provider.
+    /// The client connects to each node's listener for this transport.
     Listener(Provider),
-    /// The nodes write to the client's dynamically connected (DC) target.
+    /// The nodes write to the client's RDMA dynamically connected (DC) target, so the client needs
+    /// no connection to them.
     DcTarget,
 }
 

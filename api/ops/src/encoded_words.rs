@@ -27,8 +27,8 @@ pub fn decode(value: &str) -> Cow<'_, str> {
         let (whitespace, after_space) = split_at_first(rest, |ch| !is_space(ch));
         let (token, after_token) = split_at_first(after_space, is_space);
         let decoded_word = decode_word(token);
-        // Long text is split into several encoded words. Whitespace between two encoded words is
-        // dropped.
+        // Senders split long text into several encoded words, so drop the whitespace between two
+        // encoded words.
         if !(follows_encoded_word && decoded_word.is_some()) {
             text.push_str(whitespace);
         }
@@ -141,7 +141,7 @@ mod tests {
             "=?UTF-8?Q?=G0?=",
             "=?koi8-r?B?w6Q=?=",
             "x=?UTF-8?B?w6Q=?=",
-            // A CRLF followed by an injected header.
+            // Decodes to a CRLF followed by an injected header.
             "=?UTF-8?B?DQphOiBi?=",
         ] {
             assert_eq!(decode(value), value);

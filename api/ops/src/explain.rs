@@ -14,7 +14,8 @@ use thiserror::Error;
 const SOURCE_IP_KEY: &str = "aws:SourceIp";
 /// Condition keys that only the gateway may set.
 const RESERVED_KEYS: [&str; 2] = ["aws:CurrentTime", "aws:EpochTime"];
-/// Maximum number of interned action names. A few hundred actions exist.
+/// Maximum number of action names that `intern_action` leaks. Only a few hundred real actions
+/// exist.
 const INTERNED_ACTIONS_MAX: usize = 2000;
 /// Maximum length of an action name, in bytes.
 const ACTION_BYTES_MAX: usize = 128;
@@ -24,9 +25,10 @@ const ACTION_BYTES_MAX: usize = 128;
 pub struct ExplainQuery {
     /// The user's name, or an access key.
     pub user: String,
-    /// Such as `s3:GetObject`.
+    /// The IAM action, such as `s3:GetObject`.
     pub action: String,
-    /// Such as `arn:aws:s3:::bucket/key`; `*` if the action has no specific resource.
+    /// The resource's ARN, such as `arn:aws:s3:::bucket/key`, or `*` if the action has no specific
+    /// resource.
     pub resource: String,
     /// The request's condition keys. The time cannot be set, and is always the current time. The
     /// source address defaults to 127.0.0.1.
@@ -144,8 +146,7 @@ fn intern_action(action: &str) -> Option<&'static str> {
     Some(name)
 }
 
-/// Evaluates an action that involves no bucket, such as an IAM action. Only the identity's policies
-/// apply.
+/// Evaluates an action outside S3, such as an IAM action. Only the identity's own policies apply.
 fn explain_without_bucket(
     config: &Config,
     requester: &Requester,
@@ -185,8 +186,8 @@ fn explain_without_bucket(
     })
 }
 
-/// Returns the record of an enabled access key. `name` is either the access key itself or the name
-/// of a user.
+/// Returns the record of an enabled access key. `name` is either an access key id, or the name of a
+/// user, whose first enabled key is then returned.
 fn find_enabled_access_key<'a>(config: &'a Config, name: &str) -> Result<&'a User, ExplainError> {
     let is_enabled = |user: &&User| user.enabled;
     if let Some(user) = config.users.get(name) {

@@ -1,9 +1,10 @@
-//! The identity that a version keeps when it is copied from another store: its id, time, ETag and
-//! checksums.
+//! The metadata that an object version keeps when it is copied from another store: its version id,
+//! modification time, ETag and checksums. Together, these are the version's identity.
 //!
 //! Like the other [attributes](crate::attributes), the identity is passed in the headers of a PUT
-//! or a multipart upload. A write with an identity commits as [`IndexCommand::PlaceVersion`]. If
-//! the key already has that version, the write fails with `PreconditionFailed` and changes nothing.
+//! or a multipart upload. A write with an identity is committed with
+//! [`IndexCommand::PlaceVersion`]. If the key already has a version with that id, the write fails
+//! with `PreconditionFailed` and changes nothing.
 
 use crate::transfer::{Authorize, AuthorizedBucket};
 use crate::{Backend, OpError, stored_acls};
@@ -13,8 +14,8 @@ use tenfour_types::{
     Attributes, Checksum, ETag, Headers, Manifest, ObjectKey, StripeRow, VersionId, VersionRef,
 };
 
-/// Internal header with the identity. Clients cannot set it, because it is not in the list of
-/// request headers that are stored with an object.
+/// Internal header that carries a `VersionIdentity` as JSON. Clients cannot set it, because it is
+/// not one of the request headers that are stored with an object.
 const IDENTITY_HEADER: &str = "x-tenfour-identity";
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -25,7 +26,8 @@ pub struct VersionIdentity {
     pub modified_ms: u64,
     /// When the version became noncurrent; 0 if it is current, or if that is unknown.
     pub replaced_ms: u64,
-    /// The ETag to store instead of the computed one. The two may differ because of encryption.
+    /// The ETag to store instead of the one computed from the data. The source's ETag may differ
+    /// from the computed one, for example if the object is encrypted.
     pub etag: Option<ETag>,
     /// Checksums to store instead of the computed ones. The caller must have verified them.
     pub checksums: Option<Vec<Checksum>>,

@@ -1,9 +1,9 @@
 //! Records when each access key was last used, and for which service.
 //!
-//! A gateway records each key's use at most every 15 minutes, so the recorded time may be that much
-//! too old. A record is an empty object named after the key, in a bucket that clients cannot
-//! address. Storing the records as objects keeps them out of metadata group 0, which sends each of
-//! its changes to every gateway.
+//! A gateway records each access key's use at most every 15 minutes, so the recorded time may be up
+//! to 15 minutes before the actual last use. A record is an empty object named after the access
+//! key, in a bucket that clients cannot address. Storing the records as objects keeps them out of
+//! metadata group 0, which sends each of its changes to every gateway.
 
 use crate::requester::Requester;
 use crate::transfer::{AccessError, Authorize, AuthorizedBucket};
@@ -22,9 +22,9 @@ use tokio::sync::Semaphore;
 
 /// The internal bucket for usage records. Ids of client buckets start at 1.
 pub const USAGE_BUCKET: BucketId = BucketId(0);
-/// Minimum interval between two records of the same key.
+/// Minimum interval between two updates of an access key's record.
 const RECORD_INTERVAL: Duration = Duration::from_mins(15);
-/// Delay before retrying a failed write.
+/// After a failed write, the access key's first use after this delay is recorded again.
 const RETRY_INTERVAL: Duration = Duration::from_mins(1);
 /// Maximum number of concurrent writes.
 const CONCURRENT_WRITES_MAX: usize = 4;
@@ -42,7 +42,7 @@ const EMPTY_ETAG: ETag = ETag {
 const SERVICE_HEADER: &str = "service";
 const REGION_HEADER: &str = "region";
 
-/// The last use of a key.
+/// The last use of an access key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LastUse {
     /// Milliseconds since the Unix epoch.
@@ -53,7 +53,7 @@ pub struct LastUse {
     pub region: String,
 }
 
-/// Records the key usage seen by one front end. Clones share state.
+/// Records the use of access keys on one front end. Clones share state.
 #[derive(Clone)]
 pub struct KeyUsageRecorder {
     backend: Arc<dyn Backend>,
@@ -78,7 +78,8 @@ impl KeyUsageRecorder {
         &self.backend
     }
 
-    /// Records an authenticated request to `service`.
+    /// Records in the background that the requester's access key was used for `service`. Ignores
+    /// anonymous requests and temporary credentials.
     pub fn record(&self, requester: &Requester, service: &'static str) {
         if requester.is_anonymous() || requester.is_temporary() {
             return;
@@ -148,7 +149,7 @@ impl KeyUsageRecorder {
     }
 }
 
-/// Returns the last recorded use of a key, or `None` if there is none.
+/// Returns the last recorded use of an access key, or `None` if there is none.
 pub async fn fetch_last_use(
     backend: &dyn Backend,
     access_key: &str,
@@ -166,7 +167,8 @@ pub async fn fetch_last_use(
     Ok(parse_last_use(response))
 }
 
-/// Builds the query for a key's record in [`USAGE_BUCKET`].
+/// Builds the query for an access key's record in [`USAGE_BUCKET`]. `key` is the access key, as an
+/// object key.
 pub fn last_use_query(key: &ObjectKey) -> IndexQuery {
     IndexQuery::Object {
         bucket: USAGE_BUCKET,

@@ -79,8 +79,8 @@ use thiserror::Error;
 /// by `tenfour_gateway::Gateway`, and by a reference model in the tests.
 #[async_trait::async_trait]
 pub trait Backend: Send + Sync + 'static {
-    /// Returns the free pipeline memory in bytes. Called at startup, when all of that memory is
-    /// free.
+    /// Returns the free memory of the data pipelines, in bytes. Front ends call this at startup,
+    /// when the result equals the pipelines' total memory budget.
     fn memory_bytes(&self) -> usize {
         usize::MAX
     }
@@ -100,7 +100,8 @@ pub trait Backend: Send + Sync + 'static {
     fn event_targets(&self) -> Arc<EventTargets> {
         Arc::default()
     }
-    /// Returns the validator for replication destinations, or `None` if replication is not running.
+    /// Returns the validator for replication destinations, or `None` if this gateway does not run
+    /// replication.
     fn destination_check(&self) -> Option<Arc<dyn replication::DestinationCheck>> {
         None
     }
@@ -112,7 +113,8 @@ pub trait Backend: Send + Sync + 'static {
     fn encryption_settings(&self) -> EncryptionSettings {
         EncryptionSettings::default()
     }
-    /// Returns the limits for direct reads.
+    /// Returns the limits for direct reads, in which a client reads shards straight from the
+    /// storage nodes.
     fn direct_read_settings(&self) -> direct::DirectReadSettings {
         direct::DirectReadSettings::DISABLED
     }
@@ -138,8 +140,8 @@ pub trait Backend: Send + Sync + 'static {
     ) -> Result<(), WriteError> {
         Ok(())
     }
-    /// Waits briefly until the cluster time, as seen by the metadata group of `key`, reaches the
-    /// given time. Returns `false` if that time is not reached.
+    /// Waits briefly for the cluster time, as seen by the metadata group of `key`, to reach the
+    /// given time. Returns `false` if it does not.
     async fn wait_for_time(
         &self,
         _authorizer: &dyn Authorize,
@@ -164,8 +166,8 @@ pub trait Backend: Send + Sync + 'static {
         range: ReadRange,
     ) -> Result<OpenObject, ReadError>;
     /// Opens the current versions of many objects in one bucket, using batched metadata queries.
-    /// `authorizer` only resolves the bucket: the caller must authorize each key against the returned
-    /// configuration. Front ends use [`batch::open_many`], which does that.
+    /// `authorizer` is used only to resolve the bucket. The caller must authorize each key against
+    /// the configuration in the result, as [`batch::open_many`] does for the front ends.
     async fn look_up_many(
         &self,
         _authorizer: &dyn Authorize,
@@ -178,8 +180,8 @@ pub trait Backend: Send + Sync + 'static {
     async fn prefetch(&self, bodies: Vec<&mut Box<dyn BodyStream>>) -> Vec<Result<(), ReadError>> {
         vec![Ok(()); bodies.len()]
     }
-    /// Waits until this cluster has stored a version that so far [is served from the import
-    /// source](OpenObject::is_passed_through).
+    /// Waits until the version has been imported into this cluster. For versions that [are still
+    /// served from the import source](OpenObject::is_passed_through).
     async fn fetch_imported(
         &self,
         _authorizer: &dyn Authorize,
@@ -188,8 +190,9 @@ pub trait Backend: Send + Sync + 'static {
     ) -> Result<(), AccessError> {
         Ok(())
     }
-    /// Commits one command to the metadata group of `key`. If the authorization turns out to be
-    /// stale, the command is built again with a new id.
+    /// Commits one command to the metadata group of `key`. If the group reports that the request
+    /// was authorized against a stale configuration, authorizes it again and calls `build_command`
+    /// with a new command id.
     async fn commit(
         &self,
         authorizer: &dyn Authorize,
@@ -204,8 +207,8 @@ pub trait Backend: Send + Sync + 'static {
         group: GroupSelector<'_>,
         build_query: &MakeQuery<'_>,
     ) -> Result<IndexResponse, OpError>;
-    /// Returns the newest configuration version that any metadata group has seen, and one page of a
-    /// listing across all those groups.
+    /// Returns one page of a listing, merged from all metadata groups that hold objects, and the
+    /// newest configuration version that any of them has seen.
     async fn list(&self, request: ListRequest) -> Result<(ConfigVersion, ListPage), OpError>;
     /// Like `list`, for object versions.
     async fn list_versions(
@@ -213,8 +216,8 @@ pub trait Backend: Send + Sync + 'static {
         request: VersionsRequest,
     ) -> Result<(ConfigVersion, VersionPage), OpError>;
     /// Commits a command to metadata group 0, which holds the cluster configuration. Returns once
-    /// every other metadata group has committed the change too, as a fence. From then on, those
-    /// groups reject requests that were authorized against an older configuration.
+    /// every other metadata group has also committed the new configuration version. From then on,
+    /// those groups reject requests that were authorized against an older configuration.
     async fn commit_cluster_command(
         &self,
         command: ClusterCommand,
@@ -294,10 +297,10 @@ pub enum OpError {
     TooLarge,
     #[error("the object's {0} does not match the value provided")]
     ChecksumMismatch(&'static str),
-    /// The request needs a cluster feature level that has not been reached yet.
+    /// The request needs a higher feature level than the cluster has.
     #[error("{0}")]
     LevelTooLow(String),
-    /// The request is inconsistent or cannot be satisfied.
+    /// The request is self-contradictory or cannot be satisfied.
     #[error("{0}")]
     Invalid(String),
     /// The metadata service is unreachable; nothing was changed.
@@ -330,8 +333,8 @@ impl From<IndexRejection> for OpError {
             IndexRejection::InvalidPart(number) => Self::InvalidPart(number),
             IndexRejection::InvalidPartOrder => Self::InvalidPartOrder,
             IndexRejection::PartTooSmall(number) => Self::PartTooSmall(number),
-            // Report a closed bucket as a temporary error, because the bucket is reopened if it
-            // turns out not to be empty.
+            // DeleteBucket has closed the bucket to writes. Report a temporary error, because the
+            // bucket is reopened if it turns out not to be empty.
             IndexRejection::BucketClosed => Self::BucketClosing,
             // The metadata group no longer remembers its reply to this command, so the command may
             // or may not have been applied.

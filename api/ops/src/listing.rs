@@ -11,11 +11,13 @@ use tenfour_metadata_client::api::{Config, ListPage, ListRequest};
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{BucketId, ConfigVersion, VersionRef};
 
-/// Request header that marks a listing as part of an import. See [`check_import_source`].
+/// Request header with which an importing cluster marks its listings of the source bucket. See
+/// [`check_import_source`].
 pub const IMPORT_HEADER: &str = "x-tenfour-import";
-/// Maximum number of attempts when buckets or users change during a listing.
+/// Maximum number of attempts to read a page. A page is read again if buckets or users changed
+/// while it was being read.
 const ATTEMPTS_MAX: usize = 4;
-/// Format version, stored as the first byte of a token.
+/// The first byte of a continuation token.
 const TOKEN_VERSION: u8 = 1;
 
 /// Parameters of one listing page.
@@ -108,8 +110,9 @@ where
             return Ok(page);
         }
         let latest_config = backend.refresh_config().await?;
-        // Retry if an import started or ended meanwhile: a page that was read before this gateway
-        // knew of the import lacks the import source's keys.
+        // Also retry if an import into the bucket started or ended meanwhile: a page that was read
+        // before this gateway knew of the import lacks the keys that exist only in the import
+        // source.
         let is_importing = |config: &Config| {
             config
                 .bucket_settings(bucket.id)
@@ -129,8 +132,8 @@ where
 }
 
 /// Fails if the bucket is being imported, and so cannot be the source of another import. Buckets
-/// that import from each other would otherwise forward requests in a loop. An import lists a key
-/// before it reads it, so other requests need no check.
+/// that import from each other would otherwise forward requests in a loop. Only listings need this
+/// check, because an import lists a key before it reads it.
 pub async fn check_import_source(
     backend: &dyn Backend,
     access_request: &AccessRequest,

@@ -2,8 +2,8 @@
 
 use tenfour_types::MetaGroupId;
 
-/// Why a gateway cannot serve requests. Anonymous clients see the message, so it names no
-/// addresses.
+/// Why a gateway cannot serve requests. The messages must not contain network addresses, because
+/// anonymous clients can see them.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NotReady {
     #[error("this gateway is shutting down")]

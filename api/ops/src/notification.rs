@@ -72,7 +72,7 @@ pub const fn event_name(kind: EventKind) -> &'static str {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct NotificationRules(pub Vec<Rule>);
 
-/// Sends the listed events to a target, for keys that match the prefix and suffix.
+/// Sends the listed events to an event target, for keys that match the prefix and suffix.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Rule {
     /// Unique within the bucket.
@@ -109,8 +109,8 @@ pub enum RuleError {
     TooManyRules,
 }
 
-/// Returns an event target's ARN. The ARN has the same form as an SQS queue's ARN, because that
-/// form allows any name.
+/// Returns an event target's ARN. It has the form of an SQS queue ARN, which allows any name.
+/// `kind` is the target's type, such as `webhook` or `nats`.
 pub fn arn(target_name: &str, kind: &str) -> String {
     format!("arn:tenfour:sqs::{target_name}:{kind}")
 }
@@ -222,8 +222,8 @@ impl Rule {
     }
 }
 
-/// Decodes a filter. S3 expects filters encoded like the keys in events, with `+` for a space.
-/// Invalid encodings such as `100%` are taken literally.
+/// URL-decodes a rule's prefix or suffix. S3 expects them to be encoded like the keys in event
+/// messages, with `+` for a space. Invalid encodings such as `100%` are taken literally.
 fn decode_filter(filter: &str) -> Cow<'_, str> {
     let decoded_filter = filter
         .contains(['%', '+'])

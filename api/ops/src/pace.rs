@@ -13,16 +13,17 @@ use tokio::time::{Instant, timeout};
 
 /// Maximum idle time within a request body.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
-/// The transfer rate is measured over windows, each of which ends after this much time spent
-/// waiting for the client. The first window is a grace period.
+/// The transfer rate is measured over consecutive windows. A window ends after this much time spent
+/// waiting for the client. The minimum rate is not enforced at the end of the first window.
 const RATE_WINDOW: Duration = Duration::from_secs(10);
 /// Minimum average rate in a window, in bytes per second spent waiting for the client.
 const MIN_BYTES_PER_SECOND: u64 = 64 << 10;
 /// More lenient limits for object data, which may share a slow link with other transfers.
 const OBJECT_RATE_WINDOW: Duration = Duration::from_secs(60);
 const OBJECT_MIN_BYTES_PER_SECOND: u64 = 1 << 10;
-/// During a shortage, a body is evicted if it is idle for this long. It is also evicted if its rate
-/// is below the minimum after this much time spent waiting for the client.
+/// During a shortage, a request is aborted (its body is evicted) if the body is idle for this long.
+/// It is also aborted if its rate is below the minimum after this much time spent waiting for the
+/// client.
 const SHORTAGE_GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// Interval between eviction checks.
 const SHORTAGE_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -35,7 +36,8 @@ pub struct SlowClientGuard {
     in_grace_period: bool,
     window_wait_time: Duration,
     window_bytes: u64,
-    /// Signals a shortage of the resource that this body holds.
+    /// Active while other requests are stalled waiting for the memory or connection that this body
+    /// holds.
     shortage: Option<Shortage>,
 }
 
@@ -119,8 +121,8 @@ impl SlowClientGuard {
         self.window_bytes += byte_count as u64;
     }
 
-    /// Returns `true` if a window has just ended and its rate was below the minimum, unless that
-    /// window was the grace period. Starts the next window when one ends.
+    /// If the current window has ended, starts the next one. Returns `true` if the ended window's
+    /// rate was below the minimum, unless it was the first window.
     fn is_too_slow(&mut self) -> bool {
         if self.window_wait_time < self.rate_window {
             return false;

@@ -1,6 +1,7 @@
-//! The object version that an open handle refers to. Access is authorized once, when the handle is
-//! opened, and the version stays readable until the [`PinnedVersion`] is dropped. Its owner must
-//! drop it when [`PinnedVersion::is_allowed`] returns false.
+//! The object version that an open handle refers to. Access is authorized when the handle is
+//! opened, not on each read. The version stays readable, even after it is deleted, until the
+//! [`PinnedVersion`] is dropped. The handle's owner must drop it when [`PinnedVersion::is_allowed`]
+//! returns false.
 
 use crate::encryption::{ReadScope, may_decrypt, unlock};
 use crate::reading::{ObjectMetadata, ReadOutcome, ReadRequest};
@@ -19,7 +20,8 @@ use tenfour_types::{
     Attributes, BucketId, EncryptionKind, Manifest, ObjectKey, Scaled as _, VersionId, VersionRef,
 };
 
-/// If a version turns out to be gone, its last known tags and ACL are trusted up to this age.
+/// When a lookup finds that the version was deleted, its cached tags and ACL are taken as final if
+/// they are at most this old. Otherwise they count as uncertain.
 const FINAL_ATTRIBUTES_AGE_MAX: Duration = Duration::from_secs(1);
 const CONCURRENT_LOOKUPS_MAX: usize = 16;
 
@@ -32,10 +34,11 @@ pub struct PinnedVersion {
     version_id: Option<VersionId>,
     /// The most recently fetched attributes. Tags and ACLs may change while the version is open.
     attributes: Mutex<Attributes>,
-    /// When the lookup of `attributes` started. `None` once the version is gone, since they can no
-    /// longer change.
+    /// When the lookup that returned `attributes` started. `None` once the version has been
+    /// deleted, because its attributes can no longer change.
     looked_up_at: Mutex<Option<Instant>>,
-    /// Whether the tags or the ACL may have changed unnoticed before the version was deleted.
+    /// Whether the version was deleted so long after the last lookup that its tags or ACL may have
+    /// changed in between.
     are_attributes_uncertain: AtomicBool,
     body: Box<dyn PinnedBody>,
 }
@@ -46,8 +49,8 @@ fn needs_customer_key(attributes: &Attributes) -> bool {
 }
 
 impl PinnedVersion {
-    /// Pins a whole object that `access` has opened for reading. An SSE-C key is not kept, so each
-    /// read must supply it.
+    /// Pins an object that was opened for a full read with `access`. An SSE-C key is not kept, so
+    /// each read must supply it.
     pub fn new(
         backend: &dyn Backend,
         access: &AccessRequest,
@@ -91,8 +94,9 @@ impl PinnedVersion {
     }
 
     /// Whether the request that opened the version would still be allowed, according to the cached
-    /// configuration and the most recently fetched attributes. If those are uncertain, the request
-    /// must also be allowed without tags and grants.
+    /// configuration and the most recently fetched attributes. If those attributes may be out of
+    /// date (see `are_attributes_uncertain`), the request must also be allowed without any tags or
+    /// ACL grants.
     pub fn is_allowed(&self, backend: &dyn Backend) -> bool {
         let attributes = self.attributes.lock().clone();
         if self.are_attributes_uncertain.load(Ordering::Relaxed) {
@@ -126,7 +130,7 @@ impl PinnedVersion {
         looked_up_at.is_some_and(|time| time < since) && self.access.depends_on_object(config)
     }
 
-    /// Looks up the version's tags and ACL.
+    /// Looks up the version's tags and ACL again, and updates the cached attributes.
     pub async fn refresh_attributes(&self, backend: &dyn Backend) -> Result<(), ReadError> {
         let (authorizer, started_at) = (LookupAuthorizer(&self.access), Instant::now());
         let version = Some(self.version_id.map_or(VersionRef::Null, VersionRef::Id));
@@ -144,7 +148,8 @@ impl PinnedVersion {
         Ok(())
     }
 
-    /// Does not compare the manifests' versions, because encryption in place changes that field.
+    /// Whether `object` is the pinned version. Does not compare `manifest.version`, which changes
+    /// when an object is encrypted in place.
     fn is_same_version(&self, object: &OpenObject) -> bool {
         let (own, other) = (&self.manifest, &object.manifest);
         (own.etag, own.modified_ms) == (other.etag, other.modified_ms)
@@ -157,7 +162,8 @@ impl PinnedVersion {
         if looked_up_at.is_some_and(|time| time <= started_at) {
             *looked_up_at = Some(started_at);
             let mut attributes = self.attributes.lock();
-            // The handle keeps reading the data that it opened, even after encryption in place.
+            // Keep the original encryption metadata: the handle still reads the data that it
+            // opened, even if the object has since been encrypted in place.
             new_attributes.encryption = attributes.encryption.take();
             *attributes = new_attributes;
         }
@@ -217,8 +223,9 @@ impl PinnedVersion {
     }
 }
 
-/// Looks up the tags and ACLs of one requester's versions, in batches where possible. After a
-/// failed lookup, [`PinnedVersion::needs_lookup`] remains true.
+/// Refreshes the tags and ACLs of pinned versions, in batches where possible. All of them must
+/// belong to the same requester. If a version's lookup fails, [`PinnedVersion::needs_lookup`]
+/// remains true for it.
 pub async fn refresh_attributes_of(backend: &dyn Backend, mut versions: Vec<&PinnedVersion>) {
     versions.sort_by_key(|version| version.bucket_id);
     let mut batches: Vec<&[&PinnedVersion]> = Vec::new();
@@ -240,7 +247,7 @@ pub async fn refresh_attributes_of(backend: &dyn Backend, mut versions: Vec<&Pin
                 Some(Ok(object)) if version.is_same_version(&object) => {
                     version.set_attributes(object.attributes, started_at);
                 }
-                // A batch finds only current versions.
+                // A batched lookup returns only current versions, so look this one up by its id.
                 _ => single_lookups.push(version),
             }
         }

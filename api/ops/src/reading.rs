@@ -43,7 +43,7 @@ pub enum ReadOutcome {
 pub struct ObjectMetadata {
     pub manifest: Arc<Manifest>,
     pub attributes: Attributes,
-    /// The version id, if the version has one.
+    /// `None` if the object has no version id.
     pub version_id: Option<VersionId>,
 }
 
@@ -189,8 +189,8 @@ pub async fn open(
 ) -> Result<OpenObject, ReadError> {
     let mut access_request = with_object_state(backend, access_request, key, version).await?;
     let mut result = backend.get(&*access_request, key, version, range).await;
-    // The policies may have changed during the read. If they now depend on the object's attributes,
-    // look up the attributes and retry.
+    // The bucket's or requester's policies may have changed during the read. If the decision now
+    // depends on the object's attributes, look them up and retry.
     if result.is_err() && access_request.depends_on_object(&backend.config()) {
         access_request = Cow::Owned(
             with_object_state(backend, &access_request, key, version)
@@ -206,7 +206,8 @@ pub async fn open(
             error
         }
     })?;
-    // The object may have been replaced since its attributes were looked up.
+    // If the object was replaced after its attributes were looked up, authorize again with the new
+    // attributes.
     if access_request.is_stale_for(&object.attributes) {
         access_request
             .with_object(Some(object.attributes.clone()))
@@ -215,7 +216,7 @@ pub async fn open(
     Ok(object)
 }
 
-/// Authorizes a request before its body is read. If the decision depends on the object's
+/// Authorizes a request before its HTTP body is read. If the decision depends on the object's
 /// attributes, looks them up and attaches them to the returned request.
 pub async fn authorize_before_body(
     backend: &dyn Backend,
@@ -261,8 +262,8 @@ pub async fn with_conditional_access(
         None,
     )
     .await?;
-    // The request is authorized again at commit time, and no lookup of the object is possible then.
-    // A new policy may depend on the object's tags by then, so attach the object's attributes now.
+    // The request is authorized again at commit time, when the object cannot be looked up. By then,
+    // a new policy may depend on the object's tags, so attach the object's attributes now.
     Ok(access_request
         .with_prerequisite(read_request.with_object(read_request.object_attributes().cloned())))
 }
@@ -299,8 +300,8 @@ pub(super) async fn with_object_state<'a>(
     Ok(Cow::Owned(access_request.with_object(attributes)))
 }
 
-/// Whether `error` would reveal that a key or version is missing to a requester that may not list
-/// the bucket's keys or versions.
+/// Whether `error` must be replaced with `AccessDenied`: it says that a key or version is missing,
+/// and the requester may not list the bucket's keys or versions.
 pub(super) fn must_hide_absence(
     backend: &dyn Backend,
     access_request: &AccessRequest,
@@ -320,8 +321,8 @@ pub(super) fn must_hide_absence(
         } => LIST_VERSIONS,
         _ => return false,
     };
-    // The requester may learn that the key is missing if it may list either the whole bucket, or
-    // the key as a prefix.
+    // The requester may learn that the key is missing if it may list the whole bucket, or may list
+    // with this key as the prefix.
     let bucket_list_request = access_request
         .for_actions(&[action], None)
         .replacing_condition_keys(&["s3:prefix", "s3:delimiter", "s3:max-keys"], Vec::new());

@@ -1,9 +1,9 @@
 //! Maps every operation error to an S3 error code and an actionable message. All front ends share
 //! this mapping.
 //!
-//! An unknown outcome is `InternalError` (HTTP 500), not `ServiceUnavailable`: S3 clients retry
-//! both, but 503 would wrongly claim that nothing was done. An error with a `retry-after` header
-//! means that the request had no effect.
+//! An unknown outcome maps to `InternalError` (HTTP 500), not `ServiceUnavailable`: S3 clients
+//! retry both, but 503 would wrongly claim that the request had no effect. If an error has a
+//! `retry-after` header, the request had no effect.
 
 use crate::OpError;
 use crate::dates::http_date;
@@ -55,7 +55,7 @@ impl Rejection {
     pub fn retry(&self) -> Retry {
         self.retry
     }
-    /// Returns the HTTP status if it overrides the code's standard one.
+    /// Returns the HTTP status, or `None` to use S3's standard status for the error code.
     pub fn status(&self) -> Option<u16> {
         self.status
     }
@@ -174,8 +174,8 @@ fn outcome_unknown() -> Rejection {
 impl From<KeyError> for Rejection {
     fn from(error: KeyError) -> Self {
         match error {
-            // No need to log here: the gateway's log and `tenfour status` already report this
-            // problem to operators.
+            // A missing or wrong master key is not logged here, because the gateway's log and
+            // `tenfour status` already report it to operators.
             KeyError::NoMasterKey | KeyError::WrongMasterKey(_) => {
                 rejection("NotImplemented", error.to_string())
             }

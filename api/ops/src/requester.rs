@@ -33,7 +33,7 @@ use tenfour_access::{
 use tenfour_metadata_client::api::{Config, User};
 use tenfour_types::BucketName;
 
-/// Supplies a request's condition keys. Called only if policies apply.
+/// Supplies a request's IAM condition keys. Called only if there are policies to evaluate.
 pub trait ConditionSource: Send + Sync {
     fn add_to_context(&self, context: &mut Context);
 }
@@ -108,7 +108,7 @@ impl RequestContext {
         self.trail.record(verdict);
     }
 
-    /// Returns the request's first authorization decision, if any.
+    /// Returns the first authorization decision made for the request, if any.
     pub fn verdict(&self) -> Option<Verdict> {
         self.trail.first().map(|entry| entry.verdict)
     }
@@ -133,8 +133,9 @@ impl RequestContext {
     }
 }
 
-/// Returns the IAM directory for `config`. It is built incrementally, by applying the changed users
-/// and documents to the directory of an earlier configuration.
+/// Returns the IAM directory (users, groups, roles and their policies) for `config`. It is built
+/// incrementally, by applying the changed users and IAM documents to the directory of an earlier
+/// configuration.
 pub fn directory(config: &Config) -> Arc<Directory> {
     config.derive(|previous_directory: &Arc<Directory>, previous_config| {
         let changed_keys = previous_config.users.diff(&config.users);
@@ -225,7 +226,8 @@ impl Requester {
         self
     }
 
-    /// Attaches the session of a verified token, unless the session belongs to another access key.
+    /// Attaches the session from a verified session token. The session is ignored if it belongs to
+    /// another access key.
     pub fn with_session(mut self, session: Option<&Arc<Session>>) -> Self {
         self.session = session
             .filter(|session| session.access_key == self.access_key)
@@ -250,8 +252,8 @@ impl Requester {
         &self.secret_key
     }
 
-    /// Returns the user's record in `config`. Fails if the key is unknown or disabled, or its
-    /// secret has changed.
+    /// Returns the requester's user in `config`. Fails if the access key is unknown or disabled, or
+    /// if its secret has changed.
     pub fn user<'a>(&self, config: &'a Config) -> Result<&'a User, AccessError> {
         let user = config
             .users
@@ -318,9 +320,9 @@ impl Requester {
         }
     }
 
-    /// Authorizes the use of an encryption key or a remote. Only policies can allow this; bucket
-    /// ownership grants no access. Only denials are audited, so that an allowed request is logged
-    /// under its S3 action.
+    /// Authorizes the use of an encryption key, or of a remote S3 store. Only policies can allow
+    /// this; bucket ownership grants no access. Only denials are audited, so that an allowed
+    /// request is logged under its S3 action.
     pub fn authorize_use(
         &self,
         config: &Config,

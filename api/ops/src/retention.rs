@@ -1,4 +1,4 @@
-//! Object lock: validates and applies retention requests.
+//! S3 Object Lock: validates and applies retention requests.
 
 use crate::actions::BYPASS_GOVERNANCE;
 use crate::rejection::Rejection;
@@ -9,7 +9,8 @@ use tenfour_metadata_client::api::Config;
 use tenfour_metadata_client::api::index::AttributeChange;
 use tenfour_types::{Headers, ObjectKey, Retention, RetentionMode, VersionRef};
 
-/// Rejects object lock headers that are invalid for the new version.
+/// Validates the Object Lock headers of a write: the bucket must have Object Lock enabled, and the
+/// retention date must be in the future.
 pub async fn validate_lock_headers(
     backend: &dyn Backend,
     access_request: &AccessRequest,
@@ -75,8 +76,8 @@ pub async fn set_retention(
     let (access_request, bypass_governance) =
         with_governance_bypass(backend, access_request, is_bypass_requested);
     // S3 requires the bypass permission to change GOVERNANCE to COMPLIANCE, because that change
-    // rules out any later bypass. Check this here, because the metadata service accepts any
-    // stricter retention.
+    // rules out any later bypass. The gateway must check this, because the metadata service accepts
+    // any change to a stricter retention.
     if !bypass_governance
         && retention.is_some_and(|new_retention| new_retention.mode == RetentionMode::Compliance)
     {
@@ -91,7 +92,7 @@ pub async fn set_retention(
         {
             return Err(OpError::Locked);
         }
-        // Change the version that was checked, even if a PUT replaces it meanwhile.
+        // Refer to the checked version by id, in case a PUT adds a newer version meanwhile.
         version = Some(VersionRef::Id(object.attributes.id));
     }
     let change = AttributeChange::Retention {
@@ -110,9 +111,9 @@ pub async fn set_retention(
     }
 }
 
-/// Returns whether a request that was rejected as locked should be retried. Locks are enforced by
-/// cluster time, which lags behind the local clock. If the version's retention has expired by the
-/// local clock, this waits for the cluster time to catch up.
+/// Returns whether to retry a request that failed with `Locked`. Retention is enforced by cluster
+/// time, which lags behind the local clock. If the version's retention has expired by the local
+/// clock, waits for the cluster time to catch up, and returns `true` if it does.
 pub(super) async fn wait_if_just_expired(
     backend: &dyn Backend,
     access_request: &AccessRequest,
@@ -134,8 +135,8 @@ pub(super) async fn wait_if_just_expired(
     }
 }
 
-/// Rejects a retention date in the past. Using the local clock here is safe, since locks are
-/// enforced by cluster time.
+/// Rejects a retention date in the past. A wrong local clock cannot release a lock here, because
+/// locks are enforced by cluster time.
 pub fn require_future_date(retention: Retention) -> Result<(), Rejection> {
     if retention.until_ms > now_ms() {
         return Ok(());

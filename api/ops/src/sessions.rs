@@ -23,16 +23,17 @@ use tenfour_metadata_client::api::Config;
 use thiserror::Error;
 use zeroize::Zeroizing;
 
-/// Name of the IAM document that holds the secret.
+/// Name of the IAM document that holds the cluster's session secret.
 pub const KEY_DOCUMENT: &str = "sts/key";
 /// Prefix of session access keys.
 pub const ACCESS_KEY_PREFIX: &str = "ASIA";
-/// Maximum token length. This limit keeps request headers within the limits of common proxies, and
-/// lets an RDMA login fit in one message.
+/// Maximum length of a token's text form. It keeps request headers within the limits of common
+/// proxies, and lets an RDMA login fit in one message.
 pub const TOKEN_BYTES_MAX: usize = 7168;
 
-/// A token whose configuration version is at least this far ahead of the gateway's is invalid,
-/// since no gateway's configuration is that far out of date.
+/// A token that cannot be decrypted may have been issued under a configuration that this gateway
+/// has not seen yet. If it claims to be at least this many versions ahead, it is reported as
+/// invalid instead, because no gateway lags that far.
 const CONFIG_VERSIONS_AHEAD_MAX: u64 = 10_000;
 const TOKEN_FORMAT: u8 = 1;
 const HEADER_BYTES: usize = 9;
@@ -41,9 +42,9 @@ const TAG_BYTES: usize = 16;
 const TOKEN_KEY_KDF_CONTEXT: &str = "tenfour 2026 session tokens v1";
 const SECRET_KEY_KDF_CONTEXT: &str = "tenfour 2026 secret keys of sessions v1";
 const DIGEST_KEY_KDF_CONTEXT: &str = "tenfour 2026 digests of secret keys in sessions v1";
-/// Length of the digest of a user's secret key; 24 characters when encoded.
+/// Length of the digest of a user's secret key; 24 characters in base64.
 const DIGEST_BYTES: usize = 18;
-/// Length of a session's secret key; 40 characters when encoded, like Amazon's secret keys.
+/// Length of a session's secret key; 40 characters in base64, like Amazon's secret keys.
 const SECRET_KEY_BYTES: usize = 30;
 
 /// Why a token was rejected.

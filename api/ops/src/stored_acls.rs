@@ -43,8 +43,8 @@ pub fn bucket_acl(bucket: &Bucket, settings: &BucketSettings) -> Arc<Acl> {
         Acl::from_text(&bucket.owner, text.map(String::as_str))
     };
     let cached_acl = settings.memo.get_or_init(parse_acl);
-    // The cached ACL may name a previous owner, because a deleted user's buckets are transferred to
-    // root.
+    // The cached ACL may name the bucket's previous owner: when a user is deleted, its buckets are
+    // transferred to root without a change to their settings.
     if cached_acl.owner == bucket.owner {
         cached_acl
     } else {
@@ -63,7 +63,7 @@ pub fn object_acl(bucket: &Bucket, settings: &BucketSettings, attributes: &Attri
     )
 }
 
-/// Returns the grant, in the bucket's ACL or the given object's, that allows `action`.
+/// Returns a description of the grant, in the bucket's or the object's ACL, that allows `action`.
 pub fn find_grant(
     (bucket, settings): (&Bucket, &BucketSettings),
     object_attributes: Option<&Attributes>,

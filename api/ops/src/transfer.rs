@@ -29,13 +29,13 @@ pub trait Authorize: Send + Sync {
     fn bucket_name(&self) -> Option<&BucketName> {
         None
     }
-    /// Identifies the requester in fair queues, which serve users round-robin. Empty for the
-    /// cluster's internal requests.
+    /// Returns the name under which the requester is fair-queued; the queues serve these names
+    /// round-robin. Empty for the cluster's internal requests.
     fn account(&self) -> &str {
         ""
     }
-    /// Identifies the requester in events. Called only for buckets with a notification
-    /// configuration.
+    /// Returns the requester's details for bucket notification events. Called only for buckets with
+    /// a notification configuration.
     fn event_origin(&self) -> EventOrigin {
         EventOrigin::default()
     }
@@ -46,7 +46,7 @@ pub trait Authorize: Send + Sync {
     }
 }
 
-/// The origin of a change, as reported in events.
+/// Who made a change, as reported in bucket notification events.
 #[derive(Clone, Debug, Default)]
 pub struct EventOrigin {
     /// The access key; empty for the cluster's internal requests.
@@ -91,7 +91,8 @@ impl AuthorizedBucket {
         }
     }
 
-    /// Adds the request's writer and event origin, if the bucket needs them.
+    /// Fills in `writer` if the bucket has ACLs enabled, and `event_origin` if it has a
+    /// notification configuration.
     pub fn for_request(mut self, authorizer: &dyn Authorize, config: &Config) -> Self {
         self.writer = stored_acls::are_enabled(&self.settings)
             .then(|| authorizer.writer(config))
@@ -141,9 +142,10 @@ impl AuthorizedBucket {
         self.settings.versioning != Versioning::Off
     }
 
-    /// Returns the version parameters of a new object, or `None` if it needs none: the bucket is
-    /// unversioned, and the object has no attributes and raises no event. At cluster feature level
-    /// 2, the result is always `None`.
+    /// Returns the extra parameters with which a new object must be committed. Returns `None` if a
+    /// plain commit suffices: the bucket is unversioned, and the object has no attributes and
+    /// raises no event. At cluster feature level 2, which has none of these features, the result is
+    /// always `None`.
     pub fn new_version(
         &self,
         key: &ObjectKey,
@@ -194,8 +196,8 @@ pub enum AccessError {
     Denied,
     #[error("the bucket does not exist")]
     NoSuchBucket,
-    /// A quota of the bucket or its owner would be exceeded. The message names the quota and the
-    /// excess.
+    /// A quota of the bucket or its owner would be exceeded. The message says which quota, and by
+    /// how much.
     #[error("{0}")]
     QuotaExceeded(String),
     /// The bucket is being imported, and the request needs data that has not been imported yet and
@@ -204,15 +206,16 @@ pub enum AccessError {
     ImportSource(String),
 }
 
-/// The body of an incoming object. The source computes the checksums that the client asked for
-/// while the body is read. The consumer of the source computes the MD5, because it can hash many
+/// The body of an incoming object. While the body is read, the implementation computes the
+/// checksums that the client asked for. The caller computes the MD5, because it can hash many
 /// objects in parallel, which is faster.
 #[async_trait::async_trait]
 pub trait Source: Send {
     /// Returns the total size in bytes.
     fn size(&self) -> u64;
-    /// Whether [`Source::size`] is exact. If not, the size is an upper bound, and is corrected
-    /// before the last byte is read. For an empty body, the size is corrected by [`Source::ready`].
+    /// Whether [`Source::size`] is exact. If not, it returns an upper bound at first, and the exact
+    /// size by the time the last byte is read. For an empty body, the size becomes exact in
+    /// [`Source::ready`].
     fn is_size_exact(&self) -> bool {
         true
     }
@@ -227,7 +230,8 @@ pub trait Source: Send {
     fn wants_md5(&self) -> bool {
         false
     }
-    /// Whether the CRC-64/NVME is needed. For encrypted objects it requires an extra computation.
+    /// Whether the caller must compute the CRC-64/NVME. That takes an extra pass only for encrypted
+    /// objects; otherwise it is derived from the block checksums.
     fn wants_crc64(&self) -> bool {
         true
     }
@@ -235,8 +239,8 @@ pub trait Source: Send {
     fn hides_md5(&self) -> bool {
         false
     }
-    /// Returns the key with which to encrypt the data, if any. The wrapped key is stored in the
-    /// object's attributes.
+    /// Returns the key with which to encrypt the data, if any. A wrapped (encrypted) copy of this
+    /// key is stored in the object's attributes.
     fn data_key(&self) -> Option<&DataKey> {
         None
     }
@@ -252,7 +256,8 @@ pub struct ComputedDigests {
     pub etag: ETag,
     /// Always set if [`Source::wants_md5`] is true.
     pub md5: Option<[u8; 16]>,
-    /// Derived from the encoder's block checksums. Always set if [`Source::wants_crc64`] is true.
+    /// Derived from the block checksums that the erasure encoder computes. Always set if
+    /// [`Source::wants_crc64`] is true.
     pub crc64: Option<u64>,
 }
 
@@ -315,7 +320,7 @@ impl Destination {
     }
 }
 
-/// Result of a PUT, which is now durable and visible.
+/// The result of a PUT. The object or part is durable and visible.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PutResult {
     pub version: CommandId,
@@ -328,7 +333,7 @@ pub struct PutResult {
     pub transports: Transports,
 }
 
-/// The requested part of an object.
+/// The portion of an object that a read requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ReadRange {
     /// Metadata only (HEAD).
@@ -417,8 +422,8 @@ impl<B: BodyStream + 'static> OpenObject<B> {
 
 /// The result of [`Backend::look_up_many`](crate::Backend::look_up_many).
 pub struct BatchLookup {
-    /// A configuration at least as new as the versions that the objects' metadata groups had when
-    /// they responded.
+    /// The configuration to authorize the keys against. It is at least as new as the configuration
+    /// version that each queried metadata group had seen when it responded.
     pub config: Arc<Config>,
     /// One result per key, in request order. `None` if the key was not looked up, so the caller
     /// must read it separately.
@@ -470,22 +475,24 @@ pub trait PinnedBody: Send + Sync {
     fn read(&self, range: (u64, u64)) -> (Box<dyn BodyStream>, Transports);
 }
 
-/// In a direct read, the requested bytes of one stripe, or as many of those bytes as fit into the
-/// read's window.
+/// One step of a direct read: the requested bytes of one stripe, or as many of them as fit into the
+/// read's window (its limit on bytes in flight).
 #[async_trait::async_trait]
 pub trait DirectStripe: Send + Sync {
-    /// Returns the chunks, which are adjacent and in order.
+    /// Returns the chunks, each of which is stored on one node. They are adjacent and in order.
     fn chunks(&self) -> &[Chunk];
 
-    /// Returns the client connection details of the node that holds this chunk.
+    /// Returns what the client needs to connect to the node that holds this chunk.
     fn client_access(&self, chunk_index: usize) -> Option<&Arc<ClientAccess>>;
 
-    /// Instructs the nodes to write each chunk that has a destination, and returns the digests of
-    /// the chunks that arrived. The caller must send the remaining chunks itself.
+    /// Instructs the nodes to write chunks into the client's memory. `destinations` and the result
+    /// have one entry per chunk. A chunk without a destination is skipped. Returns the digest of
+    /// each chunk that arrived; the caller must send the other chunks itself.
     ///
     /// A slow node may still write to a [`direct::Destination::Connection`] after this call
-    /// returns, so the client must revoke that grant. For a [`direct::Destination::DcTarget`], this
-    /// call waits until the node's time-limited permission to write has expired.
+    /// returns, so the client must revoke the node's access to that memory. For a
+    /// [`direct::Destination::DcTarget`], this call waits until the node's time-limited permission
+    /// to write has expired.
     async fn deliver(
         &self,
         destinations: &[Option<direct::Destination>],
@@ -511,7 +518,7 @@ pub enum WriteError {
     NoSuchKey,
     #[error("no such upload")]
     NoSuchUpload,
-    /// The version to be replaced is locked.
+    /// The version to be replaced is protected by Object Lock.
     #[error("the object version is protected by object lock")]
     Locked,
     /// The bucket's default encryption changed during the upload, or its key became unusable.
@@ -557,7 +564,7 @@ pub enum ReadError {
         /// Whether the request named the marker by its version id.
         has_version_id: bool,
     },
-    /// The range begins past the end.
+    /// The range starts past the end of the object.
     #[error("the range is not satisfiable: the object has {size} bytes")]
     InvalidRange { size: u64 },
     #[error("no such part")]

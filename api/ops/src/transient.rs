@@ -100,8 +100,8 @@ impl TransientVerifier {
         }
     }
 
-    /// Verifies the checksum after the last byte. The callback reads the expected value if it was
-    /// announced as a trailer.
+    /// Verifies the checksum after the last byte. If the client sends the checksum in a trailer,
+    /// `read_trailer` is called to get it.
     pub fn finish(
         self,
         read_trailer: impl FnOnce(TransientKind) -> Result<Vec<u8>, SourceError>,

@@ -1,10 +1,11 @@
-//! Tracks the transports that a request used, for a response header, a log field and counters.
+//! Tracks the transports (RDMA verbs, shared memory, TCP) that a request used between the gateway
+//! and the nodes. They are reported in a response header, a log field and counters.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tenfour_rdma::Provider;
 
-/// All fabric providers (transports), in display order.
+/// All transports, in display order.
 pub const PROVIDERS: [Provider; 3] = [Provider::Verbs, Provider::Shm, Provider::Tcp];
 
 /// Flag for data served from the gateway's cache, without any shard transfer.
@@ -12,7 +13,8 @@ const CACHE_FLAG: u8 = 1 << 7;
 /// Flag for data that nodes wrote straight to the client.
 const DIRECT_FLAG: u8 = 1 << 6;
 
-/// A set of transports between the gateway and the nodes.
+/// A set of transports between the gateway and the nodes. It can also record a cache hit or a
+/// direct read.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Transports(u8);
 

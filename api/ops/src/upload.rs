@@ -21,8 +21,8 @@ use tenfour_types::{
     ObjectKey, PartRef, UploadId, VersionId,
 };
 
-/// The checksum of an upload that specifies none, as `(algorithm, is_full_object)`: a full-object
-/// CRC-64/NVME.
+/// The checksum setting of a multipart upload that specifies none, as `(algorithm,
+/// is_full_object)`: a full-object CRC-64/NVME.
 pub const DEFAULT_CHECKSUM: (ChecksumKind, bool) = (ChecksumKind::Crc64Nvme, true);
 /// Number of parts fetched per query.
 const PARTS_PAGE_SIZE: u32 = 1000;
@@ -41,8 +41,9 @@ pub async fn create(
         .map_err(|error| OpError::LevelTooLow(error.to_string()))?;
     let command_id = Mutex::new(None);
     let created_ms = now_ms();
-    // Record the initiator even if the bucket has ACLs disabled. In such a bucket, the recorded
-    // owner is dropped when the upload completes.
+    // Record the initiator even if the bucket has ACLs disabled, because the initiator may list the
+    // parts and abort the upload. It is stored as the object's owner; without ACLs, that owner is
+    // dropped when the upload completes.
     let initiator = access_request
         .writer(&backend.config())
         .filter(|_| backend.feature_level() >= OBJECT_VERSIONING_LEVEL);
@@ -105,8 +106,9 @@ pub async fn list_parts(
 }
 
 /// Adds the upload's initiator and encryption settings to `access_request`, unless the request is
-/// allowed without them. The settings are needed because a policy that requires encryption also
-/// applies to the parts, although only CreateMultipartUpload carries the encryption headers.
+/// already allowed without them. A policy that requires encryption also applies to the parts, but
+/// only CreateMultipartUpload carries the encryption headers, so they must be taken from the stored
+/// upload.
 pub async fn with_upload_context(
     backend: &dyn Backend,
     access_request: AccessRequest,
@@ -155,7 +157,7 @@ pub fn initiator_id(headers: &Headers) -> Option<String> {
 }
 
 /// Returns the checksum algorithm that a part must use, so that the object's checksum can be
-/// derived from its parts.
+/// derived from its parts. Fails if the client requested another algorithm than the upload's.
 pub fn part_checksum_kind(
     upload: &UploadView,
     requested_kind: Option<ChecksumKind>,
@@ -249,7 +251,8 @@ pub async fn complete(
                 .await?;
             manifest
         }
-        // The upload may already be complete; if so, the state machine returns the original result.
+        // The upload may already be complete. Send the command anyway: in that case, the metadata
+        // group returns the original result.
         Err(OpError::NoSuchUpload) => placeholder_manifest(upload_id, completion),
         Err(error) => return Err(error),
     };
@@ -481,8 +484,8 @@ fn derive_object_checksum(
     }
 }
 
-/// Builds the manifest for the completion command of an upload that does not exist or is already
-/// complete. The state machine never stores this manifest.
+/// Builds a dummy manifest for the command that completes an upload which was not found, possibly
+/// because it is already complete. The metadata group never stores this manifest.
 fn placeholder_manifest(upload_id: UploadId, completion: &Completion) -> Manifest {
     let parts = completion.parts.iter();
     Manifest {

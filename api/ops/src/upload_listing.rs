@@ -88,8 +88,8 @@ pub async fn list(
     }
 }
 
-/// Returns a marker that sorts after almost all keys with this prefix. The caller skips, one by
-/// one, the prefix's keys that sort after the marker.
+/// Returns a marker that sorts after all keys with this prefix, except those in which U+10FFFF
+/// follows the prefix. The caller skips those keys one by one.
 fn marker_after_prefix(prefix: &str) -> (String, Option<UploadId>) {
     (format!("{prefix}\u{10ffff}"), None)
 }

@@ -34,8 +34,8 @@ impl ConfigRefresher {
     }
 
     /// Returns a configuration that was current at some point after this call started. If a query
-    /// fails, all callers that waited for it get its error. They do not retry, because each query
-    /// may be slow.
+    /// fails, all callers that waited for it get its error instead of retrying, because each retry
+    /// could be slow.
     pub async fn refresh(&self) -> Result<Arc<Config>, OpError> {
         let called_at = Instant::now();
         let mut last_attempt = self.last_attempt.lock().await;

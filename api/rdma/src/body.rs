@@ -1,12 +1,15 @@
-//! Receives the body of a PUT or part: from a slot (a buffer granted to the client in advance),
-//! from chunks that the client writes (push), or by RDMA READs from the client's memory (pull).
+//! Receives the body of a PUT or UploadPart in one of three modes. Inline: the body is already in a
+//! request slot (a buffer granted to the client in advance) or in a batch's buffer. Push: the
+//! client writes it in chunks with RDMA WRITEs. Pull: the gateway fetches it from the client's
+//! memory with RDMA READs.
 //!
 //! In every mode the data ends up in gateway memory that the client can no longer change: a grant
-//! (the client's write access to a buffer) is sealed before its data is used, and a READ makes a
-//! copy. The data is then copied once into the pipeline's buffer, and hashed there.
+//! (the client's write access to a buffer) is sealed, that is revoked, before its data is used, and
+//! a READ makes a copy. The data is then copied once into the pipeline's buffer, and hashed there.
 //!
 //! Invariant: `finish` succeeds only if exactly the announced number of bytes arrived, their digest
-//! matches the authenticated message, and every digest and checksum from the client is correct.
+//! matches the one in the authenticated request message, and every other digest and checksum from
+//! the client is correct.
 
 use crate::context::{RequestState, SessionContext};
 use crate::follow_up::FollowUp;
@@ -28,13 +31,14 @@ use tenfour_types::{Checksum, ChecksumKind, Scaled};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-/// Total time that a client may keep the gateway waiting before its transfer rate is checked.
+/// The client's transfer rate is checked each time the gateway has spent this long waiting for it.
 const RATE_CHECK_WINDOW: Duration = Duration::from_secs(10);
 /// How long to wait for a rejected PUT's transfers to finish. Aborting the transfers would break
 /// the client's connection.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Lifetime of a chunk's grant. It exceeds every idle timeout that applies to a client.
+/// Lifetime of the client's write access to a chunk buffer. It exceeds every idle timeout that
+/// applies to a client.
 pub(super) const GRANT_TTL: Duration = Duration::from_secs(600);
 
 /// The digests and checksum that the client declared.
@@ -82,14 +86,15 @@ pub(super) struct Body<'a> {
     transfer: Transfer<'a>,
     slow_client_guard: SlowClientGuard,
     hashers: Option<Hashers>,
-    /// `None` if the digest is a CRC, which the pipeline derives from its block checksums.
+    /// `None` if the request's data digest is a CRC-64 rather than BLAKE3. The pipeline derives
+    /// that CRC from its block checksums.
     blake3_hasher: Option<blake3::Hasher>,
     expected: ExpectedDigests,
 }
 
 enum Transfer<'a> {
-    /// The buffer that holds the body (a slot or a batch item), and the unread range in that
-    /// buffer.
+    /// The buffer that holds the body (a request slot, or the body of a `PutMany` item), and the
+    /// unread range in that buffer.
     Inline(&'a [u8], Range<usize>),
     Push(PushTransfer<'a>),
     Pull(PullTransfer),
@@ -184,10 +189,10 @@ impl<'a> Body<'a> {
         })
     }
 
-    /// Waits briefly for a rejected PUT's outstanding WRITEs and READs. Call this before sending
-    /// the rejection, because both sides then revoke their grants: the gateway when it drops the
-    /// body, and the client as soon as it receives the rejection. Revoking a grant during a
-    /// transfer would break the connection and all its other requests.
+    /// Waits briefly for a rejected PUT's outstanding WRITEs and READs to finish. Call this before
+    /// sending the rejection, after which both sides revoke access to their memory: the gateway
+    /// when it drops the body, and the client as soon as it receives the rejection. Revoking access
+    /// during a transfer would break the connection, and fail all its other requests.
     pub(super) async fn drain(&mut self) {
         let drain_future = async {
             match &mut self.transfer {

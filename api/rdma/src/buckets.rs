@@ -19,7 +19,8 @@ const NO_ETAG: ETag = ETag {
 };
 
 impl SessionContext {
-    /// Handles a request for a bucket itself, or for all buckets if the name is empty.
+    /// Handles a request for a bucket rather than an object. An empty `bucket_name` stands for the
+    /// list of all buckets.
     pub(super) async fn handle_bucket_request(
         &self,
         (bucket_name, expected_owner): (&str, Option<&str>),

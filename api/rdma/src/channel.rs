@@ -1,9 +1,9 @@
 //! Sends a session's messages. Each message is authenticated and has a sequence number, and
-//! messages are posted in that order.
+//! messages are posted in sequence order.
 //!
 //! Invariant: a sequence number is consumed exactly when its message is posted. A send first waits
-//! for queue space, and then posts in one step. A cancelled send has therefore either posted its
-//! message or consumed no number.
+//! for space in the send queue, and then posts and consumes the number without awaiting in between.
+//! A cancelled send has therefore either posted its message or consumed no number.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use tenfour_rdma::{Completion, Connection, Frozen, OperationError, Remote};
@@ -35,7 +35,8 @@ impl MessageSender {
         Ok(())
     }
 
-    /// Posts a WRITE into the client's memory, followed by a message, in one step.
+    /// Posts an RDMA WRITE into the client's memory, followed by a message. Either both are posted
+    /// or neither is.
     pub(super) async fn write_then_send(
         &self,
         source: Frozen,

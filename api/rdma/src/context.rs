@@ -49,7 +49,8 @@ pub(super) struct SessionContext {
     pub(super) requester: Requester,
     pub(super) sender: MessageSender,
     pub(super) allocator: ClientAllocator,
-    /// Whether the gateway's greeting allowed the client to use CRC-64 digests instead of BLAKE3.
+    /// Whether the client may use CRC-64 data digests instead of BLAKE3. The gateway announces this
+    /// in its greeting message.
     pub(super) accepts_crc64: bool,
     /// Set if the client was offered direct reads.
     pub(super) direct: Option<DirectSession>,
@@ -62,7 +63,7 @@ pub(super) struct SessionContext {
     pub(super) user_connection: UserConnection,
 }
 
-/// A request that arrived in a slot (a buffer granted to the client in advance).
+/// The request slot (a buffer granted to the client in advance) in which a request arrived.
 pub(super) struct SlotRequest {
     pub(super) index: u16,
     pub(super) buffer: Buffer,
@@ -113,8 +114,8 @@ impl RequestState {
         }
     }
 
-    /// Reuses the state of a batch's item for another item. `context` holds that item's
-    /// authorization decisions, unless the item is invalid.
+    /// Reuses this state, which was created for one item of a batch, for the item at `position`.
+    /// `context` holds that item's authorization decisions; it is `None` if the item is invalid.
     pub(super) fn switch_to_item(
         &mut self,
         position: usize,
@@ -135,7 +136,8 @@ impl RequestState {
     }
 }
 
-/// The last bytes of a GET, posted in one step with the response.
+/// The last RDMA WRITE of a GET, which is posted together with the response: its source, its
+/// destination and the source's memory permit.
 pub(super) type FinalWrite = Option<(Frozen, Remote, MemoryPermit)>;
 
 impl SessionContext {
@@ -197,7 +199,7 @@ impl SessionContext {
         final_write: FinalWrite,
     ) {
         if matches!(result, Ok(Response::BatchDone)) {
-            // Do not record the batch itself: each of its items was already recorded.
+            // Do not audit or count the batch itself: each of its items already was.
             state.metrics = None;
         } else if self.shared.audit.is_enabled() {
             self.write_audit_record(&state, &result);
@@ -229,8 +231,8 @@ impl SessionContext {
                     .await
                 {
                     // A buffer from the shared pool counts against the user's memory quota, so keep
-                    // its permit until the WRITE completes. A buffer from a private pool has no
-                    // permit, so there is no need to wait.
+                    // its permit until the WRITE completes. A buffer from a `shm` client's private
+                    // pool has no permit, so there is no need to wait.
                     Ok(completion) if permit.is_some() => completion.await,
                     Ok(_) => Ok(()),
                     Err(error) => Err(error),
@@ -265,7 +267,8 @@ impl SessionContext {
         }
     }
 
-    /// Writes the audit record. The native protocol has error codes, but no HTTP status.
+    /// Writes the audit record. The native protocol has no HTTP status, so the record has status
+    /// 200 on success, and only an error code on failure.
     fn write_audit_record(
         &self,
         RequestState {

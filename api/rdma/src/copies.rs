@@ -2,11 +2,12 @@
 //! (one-sided reads). There is one copy per user and object version. A copy exists as long as a
 //! handle uses it.
 //!
-//! The gateway does not see one-sided reads, so it cannot evict by recency. When memory is short,
-//! it evicts only from a user who holds more memory than the requester would hold after the load.
+//! The gateway does not see one-sided reads, so it cannot evict the least recently used copy. When
+//! a new copy does not fit, the gateway evicts only from a user who holds more memory than the
+//! requesting user would hold with the new copy.
 //!
-//! Invariant: a copy holds the verified plaintext of one version and nothing else, and its memory is
-//! never reused.
+//! Invariant: a copy's memory holds the verified plaintext of one object version, and is never
+//! reused for anything else.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -30,8 +31,9 @@ use tokio::time::{Instant, sleep};
 /// Maximum number of copies. Each needs a file descriptor, a memory mapping and possibly an RDMA
 /// registration.
 const COPIES_MAX: u64 = 1024;
-/// Delay between ending a handle's access to a copy and revoking the handle's grants. An RDMA READ
-/// that arrives after the revocation breaks the client's connection.
+/// Delay between withdrawing a handle's access to a copy and revoking its RDMA read grants, so that
+/// READs in flight can finish. A READ that arrives after the revocation breaks the client's
+/// connection.
 const GRANT_GRACE_PERIOD: Duration = Duration::from_millis(200);
 /// Maximum time that a load waits for memory that is about to be released.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -47,19 +49,22 @@ struct CopyKey {
 
 pub(super) struct Copies {
     capacity_bytes: u64,
-    /// The memory pool of the connections that are granted access to the copies.
+    /// The RDMA memory pool that the client connections use. Copies are registered with it, so that
+    /// those connections can be granted access.
     pool: Pool,
     counters: Arc<HandleCounters>,
     /// Never holds more than `COPIES_MAX` live copies.
     entries: Mutex<BTreeMap<CopyKey, Weak<LoadedCopy>>>,
-    /// Number of closed handles whose grants are in their grace period.
+    /// Number of dropped `CopyLease`s whose grants are not revoked yet. Their copies' memory may be
+    /// released soon.
     leases_in_grace_period: AtomicUsize,
 }
 
 pub(super) struct LoadedCopy {
     pub(super) seed: u64,
     size: usize,
-    /// The data, followed by its CRC table.
+    /// The object's data, followed by a table with the CRC of each block. Unset until the object is
+    /// loaded.
     export: OnceCell<Export>,
     blake3_table: OnceCell<Frozen>,
     is_evicted: AtomicBool,
@@ -89,7 +94,8 @@ impl Copies {
         })
     }
 
-    /// Returns the user's copy of a version, which may not be loaded yet.
+    /// Returns the user's copy of a version. If there is none, reserves memory for one, which
+    /// [`LoadedCopy::load`] then fills.
     pub(super) async fn reserve(
         self: &Arc<Self>,
         user: &str,
@@ -161,11 +167,12 @@ impl Copies {
         Some(copy)
     }
 
-    /// Evicts the largest copy of the user who holds the most memory, if that user holds more than
-    /// `user` would hold with `needed_bytes` added. Returns whether an eviction is in progress.
+    /// Evicts the largest copy of the user who holds the most memory, if that is more than `user`
+    /// would hold with `needed_bytes` added. Does nothing while an earlier eviction is in progress.
+    /// Returns whether any eviction is now in progress.
     fn evict_for(&self, user: &str, needed_bytes: u64) -> bool {
-        // Each copy counts as at least 1/`COPIES_MAX` of the capacity, so that one user cannot use
-        // up the limit on copies with small objects.
+        // Each copy counts as at least 1/`COPIES_MAX` of the capacity. Otherwise one user could
+        // take all `COPIES_MAX` entries with small objects, and never have one evicted.
         let weighted_bytes = |bytes: u64| bytes.max(self.capacity_bytes / COPIES_MAX);
         let entries = self.entries.lock();
         let mut copies_by_user: BTreeMap<&str, Vec<Arc<LoadedCopy>>> = BTreeMap::new();
@@ -239,7 +246,7 @@ impl LoadedCopy {
                 if let Some(destination) = buffer.get_mut(range) {
                     destination.copy_from_slice(&chunk);
                 }
-                // Yield explicitly, because reading cached data never does.
+                // Yield explicitly, because reading cached data never yields to the runtime.
                 tokio::task::yield_now().await;
             }
         }

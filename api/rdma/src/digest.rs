@@ -9,8 +9,8 @@ pub(super) enum Digester {
     Blake3(Box<blake3::Hasher>),
     /// The CRC of the data so far.
     Crc64(u64),
-    /// The CRC that was stored with the object. It needs no pass over the data, and covers the
-    /// data's whole path since the PUT.
+    /// The CRC that was stored with the object. Using it saves a pass over the data, and detects
+    /// corruption anywhere since the PUT.
     StoredCrc64(u64),
 }
 

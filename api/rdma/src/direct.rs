@@ -1,6 +1,7 @@
-//! Protocol-independent parts of direct reads (`tenfour_ops::direct`): the window, which limits the
-//! bytes in flight to a client, and the loop over a read's stripes. `send` uses them for the native
-//! protocol. `token` uses them for HTTP requests that name a dynamically connected (DC) target.
+//! The parts of direct reads (`tenfour_ops::direct`) that both protocols share: the window, which
+//! limits the bytes in flight to a client, and the loop over a read's stripes. The module `send`
+//! uses them for the native protocol, and `token` for HTTP requests that name an RDMA dynamically
+//! connected (DC) target.
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -18,7 +19,8 @@ use tenfour_types::direct::{Chunk, ClientAccess, Offer};
 use tenfour_types::native::SESSION_MS_MAX;
 use tokio::sync::{Mutex, Semaphore};
 
-/// How long a ticket outlives its session, in case the nodes' clocks are ahead.
+/// A session's ticket for connecting to the nodes stays valid this much longer than the session, in
+/// case the nodes' clocks are ahead.
 const CLOCK_SKEW_MAX: Duration = Duration::from_hours(1);
 
 /// The state of a native session to which direct reads were offered.
@@ -26,7 +28,7 @@ pub(crate) struct DirectSession {
     pub(crate) offer: Offer,
     pub(crate) route: ClientRoute,
     pub(crate) window: Semaphore,
-    /// The node endpoints that were already sent to the client, by node.
+    /// The nodes whose connection details were already sent to the client.
     pub(crate) announced_nodes: Mutex<HashMap<NodeId, Arc<ClientAccess>>>,
 }
 
@@ -43,8 +45,8 @@ impl DirectSession {
                 ticket: backend.issue_ticket(rand::random(), expires_s)?,
                 min_bytes: settings.min_bytes,
             },
-            // Nodes must use the session's provider, because the digest algorithm and the decision
-            // not to encrypt depend on the provider.
+            // The client must reach the nodes over the session's transport, because the digest
+            // algorithm and the decision not to encrypt were based on that transport.
             route: ClientRoute::Listener(connection.provider()),
             window: Semaphore::new(settings.window_bytes as usize),
             announced_nodes: Mutex::default(),

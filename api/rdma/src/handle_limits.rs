@@ -15,7 +15,7 @@ use tenfour_ops::rejection::Rejection;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A gateway's limits on open objects.
+/// A gateway's limits on object handles.
 #[derive(Debug, Clone, Copy)]
 pub struct HandleLimits {
     pub handles_per_user: u64,
@@ -39,7 +39,7 @@ impl Default for HandleLimits {
 pub(super) struct HandleAccounts {
     limits: HandleLimits,
     pub(super) counters: Arc<HandleCounters>,
-    /// Handles and pinned bytes, by user.
+    /// The number of handles and the pinned bytes, by user.
     usage: Mutex<BTreeMap<String, (u64, u64)>>,
 }
 

@@ -1,9 +1,10 @@
 //! Ends access through a handle within a second after its user loses read permission.
 //!
-//! That can happen without a configuration change: through a time condition, or a change to the
-//! object's tags or ACL. A request is therefore authorized when it arrives. The gateway does not see
-//! one-sided reads, so it checks all loaded handles periodically, and withdraws the copy of a handle
-//! that it cannot check in time.
+//! A user can lose permission without a configuration change: through a time condition in a policy,
+//! or a change to the object's tags or ACL. Every request through a handle is therefore authorized
+//! when it arrives. The gateway does not see one-sided reads, so it periodically reviews
+//! (reauthorizes) all loaded handles, which are those with access to an in-memory copy. A handle
+//! that cannot be reviewed in time loses access to its copy.
 
 use crate::context::SessionContext;
 use crate::handle_table::{HandleEntry, no_such_handle_error};
@@ -21,16 +22,18 @@ use tokio::sync::watch;
 use tokio::task::yield_now;
 use tokio::time::{sleep, timeout};
 
-/// Interval between reviews, and the maximum age of the tags and ACL that authorize a request.
+/// Interval between reviews. Also the maximum age of the cached tags and ACL that a request is
+/// authorized against.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(400);
-/// Time for looking up the tags and ACLs of all loaded handles. Together with `REVIEW_INTERVAL` and
-/// the grace period of grants, it must not exceed a second.
+/// Timeout for looking up the tags and ACLs of all loaded handles. The sum of this timeout,
+/// `REVIEW_INTERVAL` and `GRANT_GRACE_PERIOD` must not exceed a second.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(400);
-/// Number of handles that are authorized between two yields.
+/// Number of handles that are authorized before yielding to the runtime. Also the number that
+/// `review_unloaded_handles` reviews per interval.
 const HANDLES_PER_PAGE: usize = 1024;
 
 impl SessionContext {
-    /// Returns a handle's version for a request, if the user may still read it.
+    /// Returns the object version that a handle refers to, if the user may still read it.
     pub(super) async fn authorize_handle(
         &self,
         id: u64,
@@ -60,7 +63,7 @@ impl SessionContext {
     ) {
         let review_on_config_change = async {
             while config_updates.changed().await.is_ok() {
-                // Loaded handles come first, because requests check the others anyway.
+                // Review loaded handles first: the others are also authorized on each request.
                 self.revoke_denied(&self.handles.loaded()).await;
                 self.revoke_denied(&self.handles.page(0, usize::MAX)).await;
             }
@@ -94,17 +97,19 @@ impl SessionContext {
         }
     }
 
-    /// Reviews a page of handles in each interval. This closes idle handles that their user may no
-    /// longer read, and keeps the tags and ACLs current for the time when a version is deleted.
+    /// Reviews one page of handles in each interval. This closes idle handles whose user has lost
+    /// read permission. It also keeps the cached tags and ACLs fresh, because they cannot be looked
+    /// up once a version is deleted.
     async fn review_unloaded_handles(self: &Arc<Self>) {
         let (mut cursor, mut round_end_id) = (0, 0);
         loop {
             self.handles.wait_until_not_empty().await;
-            // Loaded handles are looked up during this pause, and so need no second lookup.
+            // `review_loaded_handles` refreshes the loaded handles during this pause, so they need
+            // no second lookup here.
             let paused_at = Instant::now();
             sleep(REVIEW_INTERVAL).await;
-            // A round ends with the handles that were open at its start. Otherwise a client that
-            // keeps opening objects would keep its older handles from being reviewed again.
+            // A round covers only the handles that were open at its start. Otherwise a client that
+            // keeps opening objects could prevent its older handles from being reviewed again.
             if cursor == 0 {
                 round_end_id = self.handles.last_id();
             }
@@ -117,7 +122,8 @@ impl SessionContext {
         }
     }
 
-    /// Looks up the tags and ACLs that authorization needs, unless that was done after `since`.
+    /// Looks up the tags and ACLs of the handles whose authorization depends on them, except those
+    /// already looked up after `since`.
     async fn refresh_attributes(&self, handles: &[HandleEntry], config: &Config, since: Instant) {
         let mut versions: Vec<&PinnedVersion> = Vec::new();
         for (_, version) in handles {

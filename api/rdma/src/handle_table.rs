@@ -14,7 +14,7 @@ use tenfour_types::BucketName;
 use tenfour_types::native::handles::NO_SUCH_HANDLE;
 use tokio::sync::Notify;
 
-/// A handle's id and version.
+/// A handle's id and the object version that it refers to.
 pub(super) type HandleEntry = (u64, Arc<PinnedVersion>);
 
 #[derive(Default)]
@@ -97,7 +97,7 @@ impl HandleTable {
         ids
     }
 
-    /// Ends a handle's access to its copy. Returns whether it had any.
+    /// Ends a handle's access to its in-memory copy. Returns whether it had access.
     pub(super) fn release_copy(&self, id: u64) -> bool {
         let lease = self.state.lock().leases.remove(&id);
         lease.is_some()

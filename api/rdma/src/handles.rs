@@ -1,5 +1,5 @@
-//! Object handles: opens them, and loads their objects for one-sided reads. Other reads through a
-//! handle are served by `objects`, like any GET.
+//! Opens object handles, and loads their objects into memory for one-sided reads. Other reads
+//! through a handle are served by the `objects` module, like any GET.
 
 use crate::context::{RequestState, SessionContext};
 use crate::copies::{CopyLease, one_sided_unavailable_error};
@@ -92,8 +92,8 @@ impl SessionContext {
         }
     }
 
-    /// Creates a handle for an object that `access` has opened, with a lookup that started after
-    /// `requested_at`.
+    /// Creates a handle for an object that was opened with `access`. The object's metadata lookup
+    /// must have started after `requested_at`.
     pub(super) fn add_handle(
         &self,
         access: &AccessRequest,
@@ -106,8 +106,8 @@ impl SessionContext {
         let version = PinnedVersion::new(backend, access, key, object, requested_at)?;
         let version = Arc::new(version);
         let handle = self.handles.insert(version.clone(), charge);
-        // Check again: the review after a concurrent configuration change may have missed this
-        // handle.
+        // Authorize again: if the configuration has just changed, the resulting review may have run
+        // before this handle was inserted.
         if !version.is_allowed(backend) {
             self.handles.remove(handle);
             return Err(OpError::from(AccessError::Denied).into());

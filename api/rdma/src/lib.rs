@@ -61,7 +61,7 @@ pub const CLIENT_MEMORY_BYTES_MIN: usize = 16 << 20;
 #[derive(Debug, Clone)]
 pub struct RdmaConfig {
     pub listen: Vec<ListenEndpoint>,
-    /// The region that logins must name; `us-east-1` by default.
+    /// The region that clients must sign their login for; `us-east-1` by default.
     pub region: String,
     /// Total registered memory for clients, in bytes; 256 MiB by default.
     pub memory_bytes: usize,
@@ -81,8 +81,8 @@ pub struct RdmaConfig {
     /// is on another host and supports encryption. Other connections are encrypted only if the
     /// client requests it.
     pub encryption: WireEncryption,
-    /// Whether `verbs` and `tcp` clients may protect data with a CRC in place of BLAKE3, as `shm`
-    /// clients do. That detects corruption but not tampering. Off by default.
+    /// Whether `verbs` and `tcp` clients may protect data with a CRC instead of BLAKE3, as `shm`
+    /// clients do. A CRC detects corruption but not tampering. Off by default.
     pub trusts_network: bool,
     /// Timeouts and other settings of the RDMA transport.
     pub tunables: Tunables,

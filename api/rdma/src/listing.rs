@@ -1,5 +1,5 @@
-//! Streams listings to the client, page by page. Flow control is credit-based: each message uses up
-//! one credit from the client.
+//! Streams listings to the client, page by page. Flow control is credit-based: the client grants
+//! credits, and each message of entries uses up one.
 
 use crate::context::{RequestState, SessionContext};
 use crate::follow_up::FollowUp;
@@ -278,7 +278,8 @@ impl ListingEntry for VersionEntry {
     }
 }
 
-/// Batches listing entries into messages of maximum size.
+/// Packs listing entries into as few messages as possible, and sends them as the client's credit
+/// allows.
 pub(super) struct EntryStream<'a, E> {
     context: &'a SessionContext,
     request_id: u32,

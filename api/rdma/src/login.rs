@@ -1,9 +1,9 @@
 //! Authenticates a client before anything else is served. See `tenfour_types::native::login`.
 //!
-//! A failed login does not reveal why it failed. An unknown user costs the same work as a wrong
-//! proof, including the refresh of the cached users. The only exception is expired temporary
-//! credentials: the client is told of the expiry, but only after it has proved that it knows their
-//! secret key.
+//! A failed login does not reveal why it failed. An unknown user costs the gateway the same work as
+//! a wrong proof of the secret key, including the refresh of the cached users, so timing reveals
+//! nothing either. The only exception is expired temporary credentials: the client is told of the
+//! expiry, but only after it has proved that it knows their secret key.
 
 use bytes::Bytes;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use tenfour_types::{DecodeError, Scaled, Wire as _};
 use thiserror::Error;
 use tokio::time::timeout;
 
-/// Maximum difference between a login's date and the gateway's, in days.
+/// Maximum difference between the date that a login is signed for and the gateway's date, in days.
 const DATE_SKEW_DAYS_MAX: i64 = 1;
 const MS_PER_DAY: u64 = 24 * 3600 * 1000;
 
@@ -71,7 +71,8 @@ impl Authenticator {
         }
     }
 
-    /// Runs the login, and returns the authenticated client and the session keys.
+    /// Runs the login, and returns the authenticated client and the session keys. `greetings` holds
+    /// the client's greeting, then the gateway's.
     pub(super) async fn authenticate(
         &self,
         connection: &Connection,
@@ -237,8 +238,9 @@ pub(super) struct Client {
 }
 
 impl Client {
-    /// Fails if the user was disabled or removed or has a new secret key, or if the session was
-    /// revoked (by a change to its user or role, or by revoking all sessions).
+    /// Fails if the user was disabled or removed, or has a new secret key. For temporary
+    /// credentials, fails if they were revoked, by a change to their user or role or by revoking
+    /// all STS sessions.
     pub(super) fn check_still_valid(&self, config: &Config) -> Result<(), AccessError> {
         match &self.session {
             Some(_) => self.requester.identity(config).map(drop),
@@ -246,8 +248,8 @@ impl Client {
         }
     }
 
-    /// Returns the name under which this client's resource usage is counted. All sessions of a user
-    /// or role share one name, and therefore the same limits.
+    /// Returns the name under which this client's resource usage is counted. All temporary
+    /// credentials of a user or role share one name, and therefore the same limits.
     pub(super) fn account(&self) -> String {
         match self.session.as_ref().map(|session| &session.subject) {
             None => self.requester.access_key.clone(),
@@ -259,7 +261,8 @@ impl Client {
         }
     }
 
-    /// Returns the remaining lifetime of temporary credentials.
+    /// Returns the remaining lifetime of temporary credentials, or `None` for a permanent access
+    /// key.
     pub(super) fn time_to_expiry(&self) -> Option<Duration> {
         let expires_ms = self.session.as_ref()?.expires_s.saturating_mul(1000);
         Some(Duration::from_millis(expires_ms.saturating_sub(now_ms())))

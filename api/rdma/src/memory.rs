@@ -6,8 +6,8 @@
 //! exceed the memory budget. If the server has both `shm` and other listeners, half of the budget
 //! is for the private pools.
 //!
-//! To avoid deadlock, **a request never waits for memory while holding memory** that only its own
-//! progress would release. One user may hold at most half of the shared pool.
+//! To avoid deadlock, **a request never waits for more memory while it holds memory** that it can
+//! release only by making progress. One user may hold at most half of the shared pool.
 
 use crate::RdmaConfig;
 use std::sync::Arc;
@@ -33,7 +33,7 @@ pub(super) struct MemoryExhausted;
 
 /// Manages the registered memory that an RDMA server gives to its clients.
 pub(super) struct ClientMemoryManager {
-    /// The fabric domain that accepts connections. `tcp` and `verbs` clients share its pool.
+    /// The RDMA domain that accepts all connections. `tcp` and `verbs` clients share its pool.
     pub(super) shared_domain: Domain,
     private_pool_bytes: usize,
     max_private_pools: usize,
@@ -148,7 +148,7 @@ impl Drop for ClientMemory {
     }
 }
 
-/// Leases a client's memory to its requests.
+/// Allocates buffers for one client's requests, from that client's pool.
 #[derive(Clone)]
 pub(super) struct ClientAllocator {
     pool: Pool,
@@ -174,8 +174,8 @@ impl ClientAllocator {
         Self { pool, user_share }
     }
 
-    /// Waits for a buffer. To avoid deadlock, the caller must not hold a buffer that other requests
-    /// are waiting for.
+    /// Waits for a buffer. To avoid deadlock, the caller must not already hold a buffer from this
+    /// allocator.
     pub(super) async fn lease(
         &self,
         bytes: usize,
@@ -211,8 +211,9 @@ impl ClientAllocator {
         Some((self.pool.try_lease(bytes)?, permit))
     }
 
-    /// Leases a buffer for a request slot. Succeeds only if more than half of the pool is free,
-    /// since the client keeps the slot for as long as it is connected.
+    /// Leases a buffer for a request slot (a buffer granted to the client in advance). Succeeds
+    /// only if more than half of the pool is free, because the client keeps the slot for as long as
+    /// it is connected.
     pub(super) fn try_lease_slot(&self, bytes: usize) -> Option<Buffer> {
         let has_headroom = self.pool.free_bytes() > self.pool.capacity_bytes() / 2;
         has_headroom.then(|| self.pool.try_lease(bytes)).flatten()

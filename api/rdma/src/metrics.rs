@@ -21,7 +21,7 @@ pub(super) struct RequestMetricsRecorder {
     bytes_received: u64,
 }
 
-/// The outcome of a request.
+/// The outcome of a request, for metrics.
 pub(super) struct Outcome {
     status: u16,
     error: Option<String>,
@@ -57,7 +57,7 @@ impl RequestMetricsRecorder {
         }
     }
 
-    /// Replaces the request's key, and returns its new path.
+    /// Replaces the object key in the recorded path, and returns the new path.
     pub(super) fn set_key(&mut self, key: &str) -> &str {
         if let Some((bucket_end, _)) = self.path.match_indices('/').nth(1) {
             self.path.truncate(bucket_end + 1);

@@ -22,10 +22,10 @@ use tenfour_types::limits::PARTS_MAX;
 use tenfour_types::native::{self, Content, ObjectInfo, Range, Read, Response, VersionSelector};
 use tenfour_types::{BucketName, ChecksumKind, Headers, ObjectKey, VersionRef};
 
-/// The checksum that is stored if the client specifies none.
+/// The checksum algorithm to use if the client specifies none.
 const DEFAULT_CHECKSUM: ChecksumKind = ChecksumKind::Crc64Nvme;
 
-/// Builds the access request of this session's requester for a bucket.
+/// Builds an access request for a bucket, on behalf of this session's requester.
 pub(super) fn access_request(
     context: &SessionContext,
     bucket_name: &str,

@@ -1,11 +1,12 @@
-//! Sends the data of a native read: through the gateway, or by a direct read.
+//! Sends the data of a GET in the native protocol: through the gateway, or by a direct read, in
+//! which the nodes write straight to the client.
 //!
 //! For each stripe of a direct read, the gateway tells the client which node will send each chunk.
 //! The client grants each node write access for its chunks, and the gateway then tells the nodes to
-//! send them. Chunks that do not arrive are reassigned to the gateway, which sends them itself.
+//! send them. The gateway itself sends any chunks that do not arrive.
 //!
-//! Invariant: a chunk is reported as delivered only after its WRITE has been executed, or has been
-//! posted on the same connection as the report.
+//! Invariant: a chunk is reported as delivered only after its RDMA WRITE has completed, or has been
+//! posted ahead of the report on the same connection.
 
 use crate::context::{FinalWrite, RequestState, SessionContext};
 use crate::digest::Digester;
@@ -26,8 +27,9 @@ use tokio::sync::{Mutex, mpsc};
 use tokio::time::timeout;
 
 impl SessionContext {
-    /// Sends `body`, which is `range_bytes` long, to the client. Returns the digest, and the last
-    /// WRITE, which is posted together with the response.
+    /// Sends `body`, which is `range_bytes` long, to the client. Returns the data's digest, and the
+    /// last RDMA WRITE, which the caller must post together with the response. A direct read
+    /// reports a digest per chunk instead, and returns zeros and no WRITE.
     pub(crate) async fn send_body(
         &self,
         body: &mut dyn BodyStream,
@@ -96,12 +98,13 @@ struct DirectRead<'a> {
     context: &'a SessionContext,
     session: &'a DirectSession,
     request_id: u32,
-    /// Locked from sending an `Assign` until its response arrives, so that no id is needed to match
-    /// the two.
+    /// Locked from the time an `Assign` message is sent until the client's grants arrive. Only one
+    /// `Assign` is therefore outstanding, and the grants need no id to identify it.
     follow_ups: Mutex<&'a mut mpsc::Receiver<FollowUp>>,
     digest_kind: DigestKind,
     range_bytes: u64,
-    /// The CRC of the whole range, once all chunks are delivered with CRC digests.
+    /// The CRC of the whole range, accumulated by `add_to_range_crc`. Valid only once all chunks
+    /// are delivered, and only if their digests are CRCs.
     range_crc: AtomicU64,
     has_node_delivered: AtomicBool,
 }
@@ -177,7 +180,7 @@ impl DirectRead<'_> {
         Ok(())
     }
 
-    /// Asks the client for one grant per chunk.
+    /// Tells the client who will send each chunk, and waits for one write grant per chunk.
     async fn request_grants(&self, chunks: Vec<Chunk>) -> Result<Vec<ChunkGrant>, Rejection> {
         let lengths: Vec<u32> = chunks.iter().map(|chunk| chunk.bytes).collect();
         let mut follow_ups = self.follow_ups.lock().await;
@@ -186,7 +189,8 @@ impl DirectRead<'_> {
         let idle_timeout = self.context.shared.idle_timeout.scaled();
         let Ok(Some(FollowUp::Grants(grants))) = timeout(idle_timeout, follow_ups.recv()).await
         else {
-            // A late response must not be mistaken for the response to the next `Assign`.
+            // Close the queue, so that late grants are not mistaken for the response to the next
+            // `Assign`.
             follow_ups.close();
             let message = "The client did not grant access to its buffer in time.";
             return Err(Rejection::new("RequestTimeout", message));
@@ -204,7 +208,8 @@ impl DirectRead<'_> {
         Ok(grants)
     }
 
-    /// Fills `destination` from `unsent_data` and then from `source`, and returns the digest.
+    /// Writes one chunk to `destination` and returns its digest. Uses up `unsent_data` first, then
+    /// reads from `source`. Data beyond the chunk is left in `unsent_data`.
     async fn write_chunk(
         &self,
         source: &mut dyn BodyStream,

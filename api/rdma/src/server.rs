@@ -53,7 +53,7 @@ pub struct RdmaServer {
     connection_permits: Arc<Semaphore>,
 }
 
-/// A live view of the server's resource usage, for tests and `status`.
+/// A live view of the server's resource usage, for tests and status reports.
 #[derive(Clone)]
 pub struct RdmaServerStatus {
     memory: Arc<ClientMemoryManager>,

@@ -1,4 +1,4 @@
-//! One client's session, from the welcome message to its end.
+//! One client's session, from the welcome message that follows the login until the connection ends.
 //!
 //! One task receives the client's frames and spawns a task per request, which sends its own
 //! response. A frame that is out of sequence or violates the protocol ends the session without a
@@ -34,7 +34,7 @@ use tokio::time::{sleep, timeout};
 /// Maximum number of a session's requests that are running or waiting to send their response. At
 /// this limit, no more frames are read.
 const TASKS_MAX: usize = 2 * REQUESTS_MAX;
-/// Time that a client has to read the close notice and disconnect.
+/// Time that a client has to read the `Closing` message and disconnect.
 const CLOSE_NOTICE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Why a session ends.
@@ -79,8 +79,8 @@ fn condition_keys(connection: &Connection) -> Vec<(String, String)> {
             .ok()
             .map(|peer| peer.ip().to_canonical())
     };
-    // Fail closed if the address is unknown: an `Allow` conditioned on the source IP does not
-    // apply, and a `Deny` does.
+    // If the address is unknown, use a value that is not an IP address. That fails closed: an
+    // `Allow` conditioned on the source IP does not apply, and a `Deny` does.
     let source_ip =
         source_ip.map_or_else(|| "unknown".to_owned(), |source_ip| source_ip.to_string());
     vec![
@@ -218,8 +218,8 @@ impl Session {
                     Err(error) if error.is_panic() => Err(SessionEnd::HandlerPanicked),
                     _ => Ok(()),
                 },
-                // Check the backend's current configuration, because the one in the notification
-                // may be older than the one that admitted this session.
+                // Check against the backend's current configuration. The one in the watch channel
+                // may be older than the one that this session logged in with.
                 Ok(()) = config_updates.changed() => {
                     config_updates.mark_unchanged();
                     self.check_still_authorized(&self.context.shared.backend.config())
@@ -404,7 +404,8 @@ impl Session {
                 "wrong kind of follow-up message for this request",
             )),
             Some(Some((_, sender))) => match sender.try_send(follow_up) {
-                // A closed queue means that the request has all its input, and is about to respond.
+                // A closed queue means that the request needs no more input, and is about to
+                // respond.
                 Ok(()) | Err(mpsc::error::TrySendError::Closed(_)) => Ok(()),
                 Err(mpsc::error::TrySendError::Full(_)) => Err(SessionEnd::Protocol(
                     "too many follow-up messages for a request",
@@ -413,7 +414,8 @@ impl Session {
             Some(None) => Err(SessionEnd::Protocol(
                 "this request accepts no follow-up messages",
             )),
-            // The request was rejected while this message was in flight.
+            // The request is no longer in flight: it was rejected while the client was sending this
+            // message.
             None => Ok(()),
         }
     }

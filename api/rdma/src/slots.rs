@@ -1,5 +1,6 @@
-//! A session's slots: buffers into which the client may write one small request per grant. A grant
-//! gives the client remote write access to a buffer; sealing revokes that access.
+//! A session's request slots: gateway buffers into which the client may write a small request, with
+//! its body, by RDMA WRITE. A grant gives the client remote write access to a buffer, and is good
+//! for one request; sealing revokes that access.
 //!
 //! A slot's life cycle: granted → written by the client → sealed → read by the request handler →
 //! granted again under a new remote key, which is sent with the response.
@@ -19,7 +20,8 @@ pub(super) struct Slots {
 }
 
 impl Slots {
-    /// Grants as many slots as spare memory allows, possibly none.
+    /// Creates a session's slots and grants them to the client: as many as spare memory allows,
+    /// possibly none.
     pub(super) fn grant(connection: Connection, allocator: &ClientAllocator) -> (Self, Vec<Slot>) {
         let slots = Self {
             connection,
@@ -39,7 +41,8 @@ impl Slots {
         (slots, granted_slots)
     }
 
-    /// Revokes a slot's grant and returns its contents; `None` if it was not granted.
+    /// Revokes the client's access to a slot, and returns the slot's buffer. Returns `None` if the
+    /// slot is not currently granted.
     pub(super) async fn seal(&self, index: u32) -> Option<SealedBuffer> {
         let grant = self
             .grants

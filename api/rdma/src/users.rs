@@ -16,14 +16,14 @@ const CONNECTIONS_PER_USER_MAX: usize = 256;
 /// Maximum number of requests in flight per user, across all connections.
 const REQUESTS_PER_USER_MAX: usize = 1024;
 /// `POLL_INTERVAL` is the time between checks of the cached configuration, and `REFRESH_INTERVAL`
-/// is the time between refreshes of that cache. A revocation must take effect within one second, so
-/// their sum must stay well below that.
+/// is the time between refreshes of that cache. Revoking credentials must end their sessions within
+/// one second, so the sum of the two intervals must stay well below that.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const REFRESH_INTERVAL: Duration = Duration::from_millis(400);
 
 /// One user's resource limits.
 pub(super) struct UserLimits {
-    /// The user's share of the shared pool.
+    /// The user's share of the shared memory pool, in units of `ACCOUNTING_UNIT_BYTES`.
     pub(super) memory_permits: Arc<Semaphore>,
     pub(super) request_permits: Arc<Semaphore>,
     connection_count: AtomicUsize,
@@ -85,8 +85,9 @@ impl ConnectedUsers {
 }
 
 /// Notifies sessions of each new configuration version. The metadata service normally pushes
-/// updates to the gateway's cache within milliseconds, but a partitioned replica sends none. The
-/// cache is therefore also refreshed explicitly while clients are connected.
+/// updates to the gateway's cache within milliseconds, but a metadata replica that is cut off by a
+/// network partition sends none. The cache is therefore also refreshed explicitly while clients are
+/// connected.
 pub(super) async fn watch_config(
     backend: Arc<dyn Backend>,
     config_sender: watch::Sender<Arc<Config>>,
@@ -94,7 +95,7 @@ pub(super) async fn watch_config(
     let mut last_refresh_at = Instant::now();
     while !config_sender.is_closed() {
         sleep(POLL_INTERVAL).await;
-        // The server itself holds one receiver, so any others belong to clients.
+        // The server itself holds one receiver, so a higher count means that clients are connected.
         if config_sender.receiver_count() > 1 && last_refresh_at.elapsed() >= REFRESH_INTERVAL {
             last_refresh_at = Instant::now();
             // Bound the wait, so that a stalled refresh does not keep pushed updates from reaching

@@ -1,4 +1,4 @@
-//! Writes object data from the gateway into a native client's memory.
+//! Writes object data from the gateway into the memory of a client of the native protocol.
 
 use crate::context::{FinalWrite, SessionContext};
 use crate::digest::Digester;
@@ -151,14 +151,15 @@ impl<'a> ClientMemoryWriter<'a> {
         if let Some(chunk) = self.chunk.take() {
             self.post(chunk).await?;
         }
-        // WRITEs complete in order.
+        // WRITEs complete in order, so it is enough to wait for the last one.
         match self.pending_writes.back_mut() {
             Some((completion, _)) => completion.await.map_err(connection_lost_error),
             None => Ok(()),
         }
     }
 
-    /// Returns the digest of all data, and the last chunk, which is posted with the response.
+    /// Returns the digest of all data, and the last chunk, which the caller must post together with
+    /// the response.
     pub(crate) fn finish(mut self) -> ([u8; 32], FinalWrite) {
         let last_chunk = self.chunk.take();
         let destination = last_chunk
@@ -171,7 +172,8 @@ impl<'a> ClientMemoryWriter<'a> {
     }
 }
 
-/// Builds the error for a failed connection. The client never receives this error.
+/// Builds the error for a failed connection. It is used only for the audit log and metrics, because
+/// the client cannot receive it.
 pub(crate) fn connection_lost_error(error: OperationError) -> Rejection {
     OpError::Metadata(format!("lost the connection to the client: {error}")).into()
 }

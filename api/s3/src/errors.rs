@@ -45,8 +45,8 @@ pub fn to_s3_error(error: impl Into<Rejection>) -> S3Error {
         error.set_status_code(status);
     }
     if !rejection.headers().is_empty() {
-        // `set_headers` replaces the library's own headers, so include the content type. Invalid
-        // header values are skipped.
+        // `set_headers` replaces the headers that the S3 library would send, so include the content
+        // type. Invalid header values are skipped.
         let base_headers = [("content-type", HeaderValue::from_static("application/xml"))];
         let extra_headers = rejection.headers().iter();
         let extra_headers = extra_headers

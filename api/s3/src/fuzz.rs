@@ -25,7 +25,8 @@ use tenfour_ops::conditions::parse_etag;
 use tenfour_ops::listing::{encode_token, parse_token};
 use tenfour_types::limits::{HEADERS_BYTES_MAX, PUT_BYTES_MAX};
 
-/// Number of leading input bytes that are used as offsets at which to split the body into frames.
+/// The first this many bytes of the fuzz input are the offsets at which the rest is split into HTTP
+/// body frames.
 const SPLIT_POINT_COUNT: usize = 4;
 const HEADERS_MAX: usize = 64;
 const SECRET_KEY: &str = "secret";
@@ -189,7 +190,7 @@ fn check_admitted(parts: &Parts, admitted_request: &AdmittedRequest) {
         .into_iter()
         .filter(|is_present| *is_present)
         .count();
-    // A form has its signature in the body, and an anonymous request has none.
+    // A browser form has its signature in the body, and an anonymous request has none.
     let has_signature_in_head = !matches!(
         admitted_request.signature,
         SignatureKind::Form | SignatureKind::Anonymous
@@ -317,8 +318,8 @@ pub fn xml(bytes: &[u8]) -> bool {
     true
 }
 
-/// Checks that the values we parse from queries and headers have one canonical encoding, and that
-/// the key list of a bundle survives a round trip.
+/// Checks that continuation tokens, ETags and checksums each have one canonical encoding, and that
+/// the key list of a bundle request (a read of many objects) survives a round trip.
 pub fn text(bytes: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(bytes) else {
         return false;
@@ -374,7 +375,8 @@ mod tests {
     use super::*;
     use tenfour_types::sigv4::sha256_hex;
 
-    /// Builds a body with signed chunks, and signed trailers if there are any.
+    /// Builds a fuzz input: four split points, then an `aws-chunked` body with signed chunks, and
+    /// signed trailers if there are any.
     fn signed_body(chunks: &[&[u8]], trailers: &str) -> Vec<u8> {
         let signer = ChunkVerifier::new(SECRET_KEY, DATE, SCOPE, SEED_SIGNATURE);
         let sign = |text: String| hex::encode(signer.key().sign(text.as_bytes()));

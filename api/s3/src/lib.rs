@@ -1,10 +1,10 @@
 //! S3 over HTTP: the server, request validation, and the mapping between the s3s library's types
 //! and ours. The library's types stay in this crate and `tenfour-admin`.
 //!
-//! Start at [`Server`] in `server`, which handles sockets and limits. [`request`] rejects or
-//! normalizes requests that the library would misinterpret. The library then verifies the signature
-//! and routes to `service`, which implements the operations with [`tenfour_ops`]. Object data
-//! bypasses the library: [`body`] reads it from the socket directly into the data path's buffers.
+//! Start reading at [`Server`] in `server`, which handles sockets and limits. [`request`] rejects
+//! or normalizes requests that s3s would misinterpret. s3s then verifies the signature and routes
+//! to `service`, which implements the operations with [`tenfour_ops`]. Object data bypasses s3s:
+//! [`body`] reads it from the socket directly into the data path's buffers.
 
 pub mod body;
 mod cors;
@@ -45,11 +45,12 @@ pub struct HttpConfig {
     pub listen: SocketAddr,
     /// The region that signatures must name; `us-east-1` by default.
     pub region: String,
-    /// Base domain for virtual-hosted requests. If the domain is unset, or the request's host is
-    /// not under it, only path-style requests work. Requests to such a host are rejected if the
-    /// host name begins with a bucket's name.
+    /// Base domain for virtual-hosted requests. Requests to other hosts (all hosts, if unset) are
+    /// parsed as path-style. They are rejected if the host name begins with a bucket's name,
+    /// because they were probably meant as virtual-hosted.
     pub domain: Option<String>,
-    /// Where SigV2 is accepted; by default, only in presigned URLs and forms.
+    /// Which kinds of request may be signed with SigV2; by default, only presigned URLs and browser
+    /// forms.
     pub sigv2: SigV2,
     /// Maximum number of concurrent connections; 1,024 by default. At the limit, idle connections
     /// are closed to admit new ones.
@@ -61,7 +62,8 @@ pub struct HttpConfig {
     pub tls: Option<TlsFiles>,
     /// Load balancers that are trusted to report client addresses; none by default.
     pub proxies: TrustedProxies,
-    /// RDMA transfers requested through HTTP headers; disabled by default.
+    /// Settings for RDMA transfers that clients request with a token in an HTTP header; disabled by
+    /// default.
     pub rdma_tokens: TokenConfig,
     /// The audit log; disabled by default.
     pub audit: AuditLog,

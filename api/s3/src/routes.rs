@@ -11,8 +11,8 @@ use tenfour_ops::key_usage::KeyUsageRecorder;
 
 /// Creates the routes of a listener.
 pub trait RouteProvider: Sync {
-    /// Creates the API routes. They share `key_usage` with S3, so that each use of an access key is
-    /// recorded once.
+    /// Creates the routes of the non-S3 APIs. They share `key_usage` with the S3 API, so that each
+    /// use of an access key is recorded once.
     fn api_routes(
         &self,
         key_usage: KeyUsageRecorder,
@@ -31,11 +31,11 @@ pub trait ApiRoutes: Send + Sync {
     async fn handle(&self, parts: Parts, body: Incoming) -> Result<HttpResponse, Rejection>;
 }
 
-/// Pages that are served without authentication or auditing.
+/// The web console's pages, which are served without authentication or auditing.
 #[async_trait::async_trait]
 pub trait ConsoleRoutes: Send + Sync {
-    /// Returns `None` to pass the request on to the APIs and S3. `is_tls` says whether the client
-    /// connected over TLS, either directly or to a trusted proxy.
+    /// Serves a console page, or returns `None` to pass the request on to the other APIs and S3.
+    /// `is_tls` says whether the client connected over TLS, either directly or to a trusted proxy.
     async fn handle(&self, parts: &Parts, is_tls: bool) -> Option<HttpResponse>;
     /// Adds headers to responses from the APIs and S3, so that stored files cannot run scripts in
     /// the console's origin.

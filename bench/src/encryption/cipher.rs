@@ -1,5 +1,5 @@
-//! Measures single-core AES-256-GCM throughput in two ways: with the gateway's code, which encrypts
-//! a stripe in chunks called packages, and with `openssl speed`.
+//! Measures single-core AES-256-GCM throughput in two ways: with the gateway's own encryption code,
+//! and with `openssl speed`. The gateway encrypts a stripe in chunks called packages.
 
 use anyhow::{Context, Result};
 use std::hint::black_box;

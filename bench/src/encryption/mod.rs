@@ -51,14 +51,14 @@ pub struct EncryptionArguments {
     json: Option<PathBuf>,
 }
 
-/// The load on one bucket over one transport.
+/// The objects and workers that generate load on one bucket over one transport.
 struct Load {
     objects: ObjectSet,
     workers: Vec<Worker>,
 }
 
-/// Results of one operation over one transport. Each round has a plaintext and an encrypted
-/// measurement.
+/// Results of one operation over one transport. Each element of `rounds` is `[plaintext,
+/// encrypted]`.
 struct OperationResults {
     operation: Operation,
     transport: String,
@@ -197,8 +197,8 @@ async fn run_alternating(
 }
 
 impl Load {
-    /// Creates a load and runs its PUTs once, which sets up connections and memory and stores the
-    /// objects.
+    /// Creates the load and runs one untimed round of PUTs, which sets up connections and memory
+    /// and stores the objects for the GETs.
     async fn warm_up(transport: &Transport, arguments: &EncryptionArguments) -> Result<Self> {
         let objects = ObjectSet::new(
             format!("bench/encryption/{}", arguments.size),

@@ -30,7 +30,7 @@ struct ReportRow {
     plain_ms: f64,
     encrypted_ms: f64,
     added_ms: f64,
-    /// First and third quartile over the rounds.
+    /// First and third quartiles of the added CPU time, over the rounds.
     added_ms_quartiles: [f64; 2],
     openssl_ms: Option<f64>,
     added_by_openssl: Option<f64>,
@@ -162,7 +162,8 @@ impl ReportRow {
 }
 
 /// Returns the gateway's CPU time per operation. Nodes and metadata replicas are left out: they do
-/// the same work for both buckets, and would only add noise.
+/// the same work for both buckets, and would only add noise. If no process is known to be a gateway
+/// (as with `--pids`), counts all measured processes.
 fn gateway_cpu_ms(measurement: &Measurement) -> f64 {
     let seconds = measurement
         .server_cpu_by_role

@@ -1,5 +1,6 @@
 //! Pins each process of the benchmark to its own core. If two busy-polling processes share a core,
-//! even briefly, each must wait until the other has stopped spinning.
+//! even briefly, one cannot respond until the other has stopped spinning, which inflates the
+//! latency.
 
 use anyhow::Result;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};

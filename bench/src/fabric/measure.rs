@@ -79,7 +79,7 @@ struct Bench {
     connection: Connection,
     peer_process: Child,
     source: Frozen,
-    /// The peer's writable and readable regions.
+    /// The peer's memory regions: `(writable, readable)`.
     peer_regions: (Remote, Remote),
     /// The region that the peer writes to.
     _local_region: Grant<Open>,

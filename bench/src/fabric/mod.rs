@@ -3,10 +3,12 @@
 //!
 //! The second process is this same binary ([`peer`]). Each kind of operation is measured at each
 //! size and over each transport. Latency is measured with one operation in flight, and throughput
-//! with many. `tcp` is measured in plaintext, with TLS, and with the legacy record encryption.
-//! Every transport runs event-driven, as in the servers. Those that support busy-polling also run
-//! that way, with each end pinned to its own core. All latencies come from this process's clock.
-//! For a ping-pong, the latency is half the round trip.
+//! with many. `tcp` is measured in plaintext, with TLS, and with the pre-TLS encryption
+//! (`Encryption::Legacy`).
+//!
+//! Every transport is measured in event-driven mode, which the servers use. Transports that support
+//! busy-polling are also measured in that mode, with each process pinned to its own core. All
+//! latencies come from this process's clock. For a ping-pong, the latency is half the round trip.
 
 mod cores;
 mod measure;
@@ -93,7 +95,7 @@ impl PollMode {
 enum Encryption {
     None,
     Tls,
-    /// The record encryption that release be64bb09 uses in place of TLS.
+    /// The custom encrypted record format that release be64bb09 uses instead of TLS.
     Legacy,
 }
 
@@ -201,8 +203,8 @@ fn variants_to_measure(provider: Provider, spin_us: u64) -> Vec<(Encryption, Pol
         .collect()
 }
 
-/// Returns the modes to measure. TCP always blocks in the kernel, and busy-polling needs a core for
-/// each end.
+/// Returns the modes to measure. Busy-polling is skipped for TCP, which always blocks in the
+/// kernel, and if there are not two cores, one for each process.
 fn poll_modes(provider: Provider, spin_us: u64) -> Vec<PollMode> {
     let core_count = std::thread::available_parallelism().map_or(1, usize::from);
     let busy_mode = PollMode::Busy(Duration::from_micros(spin_us));

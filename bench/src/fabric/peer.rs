@@ -1,12 +1,14 @@
 //! The peer process of `tenfour bench fabric`: echoes messages and WRITEs with immediate data, and
-//! grants memory on request.
+//! grants access to its memory on request.
 //!
-//! ```text
-//! setup          address (8), bytes (4), key (8) of the sender's writable region; the peer adds its readable region
-//! ping           [0, any bytes …]           echoed
-//! no reply       [1, any bytes …]           ignored
-//! grant request  [2, bytes (4)]             reply: address, bytes and key; the following WRITE with immediate is acknowledged with "done"
-//! ```
+//! A memory region is encoded as address (8 bytes), length (4) and key (8). First, each side sends
+//! a setup message with its writable region; the peer appends its readable region. Every later
+//! message starts with a type byte:
+//!
+//! - `PING`, then any bytes: echoed.
+//! - `NO_REPLY`, then any bytes: ignored.
+//! - `GRANT_REQUEST`, then a length (4 bytes): the peer replies with a writable region of that
+//!   length, and acknowledges the next WRITE with immediate by sending "done".
 
 use super::{OPERATION_BYTES_MAX, open_domain};
 use anyhow::{Context, Result, bail};
@@ -39,7 +41,7 @@ pub struct PeerArguments {
     /// Pin the process to this core.
     #[arg(long)]
     cpu: Option<usize>,
-    /// Encrypt with the legacy records instead of TLS.
+    /// Encrypt with the pre-TLS record format instead of TLS.
     #[arg(long)]
     legacy_records: bool,
 }
@@ -105,7 +107,8 @@ struct Peer {
     source: Frozen,
     /// The measuring process's region, which this peer may write to.
     remote: Remote,
-    /// The outstanding grant, which the other end has requested but not yet filled.
+    /// The buffer that the measuring process has requested with `GRANT_REQUEST` but not yet written
+    /// to.
     pending_grant: Option<Grant>,
 }
 
@@ -155,8 +158,8 @@ impl Peer {
     }
 }
 
-/// Leases a buffer that is large enough for any operation, and writes to it so that its pages are
-/// resident.
+/// Takes a buffer that is large enough for any operation from the domain's pool, and fills it so
+/// that its pages are resident.
 pub(super) async fn lease_region_buffer(domain: &Domain) -> Result<tenfour_rdma::Buffer> {
     let mut buffer = domain.pool().lease(OPERATION_BYTES_MAX as usize).await?;
     buffer.fill(0x5a);

@@ -14,14 +14,14 @@ use tenfour_rdma::{
 pub(super) enum OperationKind {
     /// A WRITE and its completion.
     Write,
-    /// A ping-pong of WRITEs with immediate.
+    /// A WRITE with immediate, which the peer answers with one of its own (ping-pong).
     WriteWithImmediate,
     /// A READ and its completion.
     Read,
-    /// A ping-pong of messages.
+    /// A SEND, which the peer echoes (ping-pong).
     Send,
-    /// Requests a grant (remote access to a buffer of the peer) and fills the buffer. Then waits
-    /// until the peer confirms that it has sealed the grant, which ends that access.
+    /// Requests a grant (remote access to one of the peer's buffers), fills the buffer, and waits
+    /// until the peer confirms that it has revoked the access.
     Grant,
 }
 

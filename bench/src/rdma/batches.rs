@@ -1,5 +1,5 @@
 //! Measures `get_many` and `put_many`, and compares the servers' CPU time per object with that of
-//! single native requests.
+//! unbatched requests over the native protocol.
 
 use super::{Bench, RdmaArguments, Row};
 use crate::load::{ObjectSet, Operation};
@@ -11,9 +11,11 @@ use tenfour_report::units::ByteSize;
 
 const OBJECT_SIZE_MAX: ByteSize = ByteSize(256 << 10);
 const BATCHES_IN_FLIGHT: usize = 2;
-/// The batch size, and the concurrency of single GETs, at which the CPU targets apply.
+/// `(batch size, concurrency of the unbatched GETs)` at which the performance goals in
+/// `TARGET_CPU_RATIOS` apply.
 const TARGET_CONDITIONS: (u16, usize) = (256, 16);
-/// Object size, and the highest acceptable ratio of server CPU time.
+/// Performance goals for batched GETs: `(object size, highest acceptable ratio of batched to
+/// unbatched server CPU time per object)`.
 const TARGET_CPU_RATIOS: [(u64, f64); 2] = [(4 << 10, 0.25), (100 << 10, 0.5)];
 
 /// Returns the registered memory that all batches in flight need.
@@ -26,7 +28,8 @@ pub(super) fn buffer_bytes(arguments: &RdmaArguments) -> usize {
     BATCHES_IN_FLIGHT * usize::from(arguments.batch) * max_bytes
 }
 
-/// Returns rows whose operations are whole batches. GETs read the objects that single GETs have read.
+/// Measures `operations` in batches. In the returned rows, one operation is a whole batch. Batched
+/// GETs read `objects`, the same set as the unbatched GETs.
 pub(super) async fn measure(
     bench: &Bench<'_>,
     operations: &[Operation],
@@ -37,7 +40,7 @@ pub(super) async fn measure(
     if batch_size == 0 || size > OBJECT_SIZE_MAX {
         return Ok(rows);
     }
-    // The first transport is HTTP.
+    // Skip the first transport, HTTP, which does not support batches.
     let native_bench = Bench {
         transports: &bench.transports[1..],
         ..*bench
@@ -59,7 +62,8 @@ pub(super) async fn measure(
     Ok(rows)
 }
 
-/// All rates and CPU times are per object.
+/// A batched measurement beside its unbatched ("single") counterpart. All rates and CPU times are
+/// per object.
 #[derive(Serialize)]
 pub(super) struct Comparison {
     operation: &'static str,
@@ -75,7 +79,8 @@ pub(super) struct Comparison {
     server_cpu_us_by_role: BTreeMap<String, f64>,
     single_concurrency: usize,
     single_server_cpu_us: f64,
-    /// `None` if the servers' CPU time is not measured.
+    /// Batched divided by unbatched server CPU time; `None` if the servers' CPU time is not
+    /// measured.
     ratio: Option<f64>,
     aim: Option<f64>,
 }

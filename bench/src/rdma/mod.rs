@@ -2,8 +2,9 @@
 //! transport that a gateway serves.
 //!
 //! All transports store and read the same objects, so each transport also reads objects that the
-//! others stored. The transports run in alternating time slices, so that background load affects
-//! them equally. Only the ratios within one run are meaningful.
+//! others stored. The transports take turns in short time slices, so that background load affects
+//! them equally. Compare the transports within one run; absolute results of different runs are not
+//! comparable.
 //!
 //! Every transport does the same work: an object's data is in memory before a PUT is timed, and a
 //! GET ends when the data is in memory and fully verified. Servers and clients are event-driven;
@@ -56,19 +57,21 @@ pub struct RdmaArguments {
     /// Duration of the PUT and of the GET measurement for each transport, in seconds.
     #[arg(long, value_name = "SECONDS", default_value_t = 6)]
     seconds: u64,
-    /// Number of slices that the duration is split into, each at least half a second. Transports
-    /// alternate between slices.
+    /// Number of time slices that --seconds is split into, each at least half a second. The
+    /// transports take turns, one slice at a time.
     #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=1000))]
     rounds: u32,
-    /// Measure only GETs, of a data set of this size that was stored and read twice before.
+    /// Measure only GETs, on a data set of this total size. The data set is first stored, and read
+    /// twice to fill the gateway's cache.
     #[arg(long, value_name = "SIZE")]
     set: Option<ByteSize>,
-    /// Measure reads of random ranges of one open object of this size, such as 256MiB: by request,
-    /// one-sided, over HTTP, and by memcpy. --sizes are the lengths of the ranges.
+    /// Measure random range reads of a single object of this size, such as 256MiB, through an SDK
+    /// object handle (with requests to the gateway, and with one-sided reads), and compare them
+    /// with HTTP and memcpy. --sizes then sets the range lengths.
     #[arg(long, value_name = "SIZE", conflicts_with = "set")]
     open: Option<ByteSize>,
-    /// Objects per batch. Sizes of up to 256KiB are also measured in batches, and compared with single
-    /// requests at the highest concurrency; 0 skips that.
+    /// Objects per batch. Sizes of up to 256KiB are also measured in batches, and compared with
+    /// unbatched requests at the highest --concurrency. 0 disables the batch measurements.
     #[arg(long, value_name = "COUNT", default_value_t = 256, value_parser = clap::value_parser!(u16).range(..=1024))]
     batch: u16,
     /// Also write the results to this file as JSON.
@@ -195,8 +198,8 @@ async fn connect_transports(
         .max(batches::buffer_bytes(arguments).div_ceil(max_concurrency));
     for endpoint in &gateway.rdma_endpoints {
         let initial_transport_count = transports.len();
-        // A gateway may support only one encryption mode: older versions cannot encrypt, and some
-        // gateways reject plaintext.
+        // Over TCP, try both plaintext and encrypted connections. One may fail: older gateways
+        // cannot encrypt, and some gateways reject plaintext.
         let encryption_modes = match endpoint.provider() {
             Provider::Tcp => &[WireEncryption::Never, WireEncryption::Always][..],
             Provider::Shm | Provider::Verbs => &[WireEncryption::Auto],
@@ -237,7 +240,8 @@ struct Bench<'a> {
 }
 
 impl Bench<'_> {
-    /// Stores the objects over HTTP, and reads each twice.
+    /// Stores the objects over HTTP, and reads each twice, because the gateway's cache admits data
+    /// on its second read.
     async fn prepare_data_set(&self, objects: &ObjectSet, concurrency: usize) -> Result<()> {
         let transport = self
             .transports

@@ -1,8 +1,8 @@
-//! `tenfour bench rdma --open`: reads random ranges of one open object, and compares that with a
-//! `memcpy` of the same ranges and with cached GETs over HTTP.
+//! `tenfour bench rdma --open`: reads random ranges of one object through an SDK `ObjectHandle`,
+//! and compares that with a `memcpy` of the same ranges and with cached GETs over HTTP.
 //!
-//! Offsets are not aligned. Data is compared with its pattern before the timed reads; during them,
-//! only the SDK's own validation runs.
+//! Offsets are not aligned. Before timing starts, some reads are checked against the stored
+//! pattern. The timed reads are checked only by the SDK's own validation.
 
 use crate::gateway::BenchGateway;
 use crate::processes::{GATEWAY_ROLE, SERVER_ROLE};
@@ -279,7 +279,8 @@ async fn measure(
     Ok(methods.iter().zip(method_totals).map(to_row).collect())
 }
 
-/// Returns the latencies of the sampled reads.
+/// Reads random ranges until `deadline`, timing one read in every `reads_per_sample`. Returns the
+/// latencies of the timed reads.
 async fn read_until(
     reader: &mut Reader,
     (mut rng, last_offset, length): (StdRng, u64, usize),

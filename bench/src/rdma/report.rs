@@ -130,11 +130,11 @@ struct LatencyBreakdown {
     mean_us: f64,
     /// Time to read or commit the manifest.
     metadata_us: f64,
-    /// Time from the gateway's request to the nodes until the data is verified or the shards are
-    /// durable.
+    /// Time from the gateway's request to the nodes until the data is verified (GET) or the shards
+    /// are durable (PUT).
     nodes_us: f64,
-    /// Time to copy into the stripe and compute checksums and parity. The gateway does not measure
-    /// the copy for a GET.
+    /// For a PUT, the time to copy the data into the stripe and compute checksums and parity.
+    /// `None` for a GET, whose copy the gateway does not measure.
     copy_us: Option<f64>,
     /// The part of `mean_us` that the other fields do not account for.
     other_us: f64,

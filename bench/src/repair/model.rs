@@ -16,15 +16,15 @@ use tenfour_report::units::ByteSize;
 use tenfour_types::limits::{DATA_SHARDS, TOTAL_SHARDS};
 use tenfour_types::{DiskId, Level, NodeId};
 
-/// Number of stripes simulated per placement group. This many are enough to even out the choice of
-/// the ten source shards.
+/// Number of stripes simulated for each placement group slot of the lost disk. Enough to spread the
+/// reads evenly over the surviving disks, ten of which are read for each stripe.
 const SAMPLE_STRIPES: usize = 26;
 
 /// Cluster sizes and hardware for the model.
 #[derive(clap::Args, Clone, Debug)]
 pub(crate) struct ModelArguments {
-    /// Only estimate the time to rebuild a lost disk in clusters of these sizes; do not start a
-    /// cluster.
+    /// Do not start a cluster; only estimate the time to rebuild a lost disk, for each cluster size
+    /// in --nodes.
     #[arg(long)]
     pub(super) model: bool,
     /// Node counts of the clusters to model.
@@ -33,7 +33,8 @@ pub(crate) struct ModelArguments {
     /// Disks per node.
     #[arg(long, value_name = "N", default_value_t = 12)]
     disks: u32,
-    /// Number of placement groups, as for `tenfour admin lay-groups`, with the same default.
+    /// Number of placement groups [default: the number that `tenfour admin lay-groups` would
+    /// choose].
     #[arg(long, value_name = "N")]
     groups: Option<usize>,
     /// Amount of data on the lost disk.
@@ -43,10 +44,10 @@ pub(crate) struct ModelArguments {
     #[arg(long, value_name = "SIZE", default_value = "80MiB")]
     disk_reads: ByteSize,
     /// Rate at which a disk stores shards, in bytes per second. Use half its write throughput,
-    /// since space is zeroed before use.
+    /// because a node zeroes disk space before it writes shards there.
     #[arg(long = "disk-stores", value_name = "SIZE", default_value = "90MiB")]
     disk_write_rate: ByteSize,
-    /// Bandwidth of a node's link in each direction, in bytes per second.
+    /// Network bandwidth of a node in each direction, in bytes per second.
     #[arg(long, value_name = "SIZE", default_value = "2.8GiB")]
     link: ByteSize,
     /// Cores per node.
@@ -63,7 +64,8 @@ struct PeakLoad {
     disk_read_fraction: f64,
     disk_write_fraction: f64,
     link_fraction: f64,
-    /// Number of helper nodes that reconstruct shards.
+    /// Number of nodes that hold surviving shards and share the work of reconstructing the lost
+    /// ones.
     helper_nodes: usize,
 }
 
@@ -152,8 +154,10 @@ fn simulate_disk_loss(
         if let Some(destination_node) = map.node_of(slot_move.to) {
             *inbound_share_by_node.entry(destination_node).or_default() += data_share_per_slot;
         }
-        // Each node with a surviving shard reconstructs an equal share of the lost shards. Such a
-        // node reads one of the ten input shards locally, and receives the other nine.
+        // Each node with a surviving shard reconstructs an equal share of the lost shards. For
+        // each, it reads one of the ten input shards locally, receives the other nine, and sends
+        // out the result. On average it also sends nine input shards to other such nodes, so ten in
+        // all.
         let source_disks = surviving_disks(slot_move.group);
         let helper_share = data_share_per_slot / source_disks.len().max(1) as f64;
         for node in source_disks

@@ -28,12 +28,13 @@ const NOISE_FLOOR_MS: f64 = 0.01;
 const COMMAND_REPEATS: usize = 9;
 /// Number of timed failure detector passes.
 const DETECTOR_REPEATS: usize = 21;
-/// Number of nodes that stop sending heartbeats. Every placement group tolerates this many
-/// failures. The leader's safety check therefore finds no reason to stop early, and visits all
-/// placement groups.
+/// Number of nodes that stop sending heartbeats. It equals the number of failures that a placement
+/// group tolerates. Before marking nodes out, the leader checks that every placement group keeps
+/// enough shards; with this count no group fails that check, so it has to visit them all.
 const SILENT_NODE_COUNT: u32 = (TOTAL_SHARDS - DATA_SHARDS) as u32;
-/// Simulated uptimes of the leader: when all nodes have sent a heartbeat, when the silent nodes are
-/// marked down, and when they are marked out.
+/// Simulated leader uptimes at three points: all nodes have sent a heartbeat; the silent nodes are
+/// due to be marked down (unreachable); they are due to be marked out (their data is rebuilt
+/// elsewhere).
 const UPTIME_ALL_REPORTED: Duration = Duration::from_secs(1);
 const UPTIME_MARKED_DOWN: Duration = Duration::from_secs(60);
 const UPTIME_MARKED_OUT: Duration = Duration::from_secs(1200);

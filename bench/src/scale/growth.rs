@@ -7,7 +7,8 @@ use tenfour_daemon::table;
 /// Number of sizes measured. Each is ten times the previous one.
 pub(super) const SIZE_COUNT: usize = 3;
 
-/// Allowed growth of a measurement for a tenfold increase in size.
+/// Allowed growth of a measurement for a tenfold increase in size. `Flat` alone applies to the
+/// whole range of sizes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) enum GrowthLimit {
     /// For a count that must stay constant. The 10% allowance covers variable-length integers that
@@ -69,9 +70,9 @@ impl Measurement {
         }
     }
 
-    /// Sets a noise floor: the growth check treats values below `floor` as equal to `floor`. A time
-    /// of a few microseconds shows only that a small cluster fits in the CPU caches, not how much
-    /// work was done.
+    /// Sets a noise floor: the growth check treats smaller values as equal to it. A time of a few
+    /// microseconds shows only that a small cluster fits in the CPU caches, not how much work was
+    /// done.
     pub(super) fn with_floor(self, floor: f64) -> Self {
         Self { floor, ..self }
     }

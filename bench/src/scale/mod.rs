@@ -4,9 +4,9 @@
 //! the size is the number of objects. For the cluster configuration group (group 0), it is the
 //! number of disks, or of users and buckets. For the rebuild model, it is the number of nodes.
 //!
-//! Tables, state machines, placement and the failure detector are the production code, and use the
-//! disk as they would in a real cluster. Objects and nodes are synthetic. If a measurement grows
-//! faster than allowed, it is flagged in the table and the command fails.
+//! The tables, state machines, placement and failure detector under test are the production code,
+//! and do the same disk I/O as in a real cluster. Objects and nodes are synthetic. If a measurement
+//! grows faster than allowed, it is flagged in the results and the command fails.
 
 mod cluster;
 mod growth;

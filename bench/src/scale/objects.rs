@@ -1,7 +1,7 @@
 //! Fills a metadata group with synthetic objects, using the same commands as gateways.
 //!
-//! At every size, keys are spread evenly over all prefixes, as if many clients wrote to one bucket.
-//! Ten objects share a stripe.
+//! Keys are spread evenly over all prefixes, however many objects have been stored, as if many
+//! clients wrote to one bucket. Ten objects share a stripe.
 
 use super::ScaleRun;
 use super::growth::{GrowthLimit, Measurement, format_with_separators};
@@ -26,12 +26,12 @@ pub(super) const PLACEMENT_GROUP_COUNT: u64 = 64;
 pub(super) const OBJECTS_PER_STRIPE: u64 = 10;
 const LEASE: LeaseId = LeaseId(1);
 const OBJECT_BYTES: u32 = 100 << 10;
-/// Object keys are named after positions on a ring of size 2³². This is the distance between the
-/// positions of consecutive objects. The value is 2³² divided by the golden ratio, which keeps any
-/// number of keys distinct and evenly spread.
+/// Each object's key encodes a position on a ring of size 2³². This is the distance between the
+/// positions of consecutive objects. It is an odd number close to 2³² divided by the golden ratio,
+/// which keeps any number of keys distinct and evenly spread.
 const GOLDEN_RATIO_STEP: u32 = 0x9e37_79b1;
-/// Number of commands applied together. After each batch, the group discards the replies that it
-/// stored for retries.
+/// Number of commands applied together. After each batch, the metadata group discards the replies
+/// that it kept to deduplicate retries.
 const BATCH_SIZE: u64 = 4096;
 /// Disk space per object, including headroom for compaction.
 const DISK_BYTES_PER_OBJECT: u64 = 250;
@@ -166,9 +166,9 @@ fn internal_command(command: IndexCommand) -> Envelope<IndexCommand> {
     }
 }
 
-/// Stores objects `start..end`. Then advances the lease's watermark, as a gateway does, so that the
-/// group discards its stored replies to those commands. Returns the time spent applying the
-/// commands.
+/// Stores objects `start..end`. Then advances the lease's watermark past those commands, as a
+/// gateway does once it will not retry them, so that the group discards their stored replies.
+/// Returns the time spent applying the commands.
 pub(super) fn store(group: &mut IndexGroup, start: u64, end: u64) -> Result<Duration> {
     let commands = (start..end).map(put_command).collect::<Result<Vec<_>>>()?;
     let watermark = Watermark {

@@ -19,25 +19,27 @@ use tenfour_types::limits::LIST_KEYS_MAX;
 
 /// Number of timed repetitions of opening the tables.
 const OPEN_REPEATS: usize = 3;
-/// Number of objects that are looked up, once each. Even at the smallest size, few of these objects
-/// are adjacent.
+/// Number of objects that are looked up, once each. Small enough that few of them have adjacent
+/// keys, even in the smallest data set.
 const LOOKUP_COUNT: u64 = 500;
 /// Number of pages read per kind of listing.
 const PAGES_PER_LISTING: u32 = 25;
-/// Number of keys from the start of the last page to the end of the bucket. It includes a margin,
-/// so that the page is always full.
+/// How many keys before the end of the bucket the listing of the "last" page starts. Slightly more
+/// than a page, so that the page is always full.
 const LAST_PAGE_KEYS: u64 = LIST_KEYS_MAX as u64 + 50;
 
-/// Rows read per stripe of a placement group: its index entry and the stripe row.
+/// Table rows read for each stripe found: its entry in the stripe index (stripes by placement
+/// group), and the stripe's own row.
 const ROWS_PER_STRIPE: u64 = 2;
-/// Extra rows read per page: the row that says whether the stripe index is complete, and the row
-/// that ends the scan.
+/// Allowance for other rows read per page, such as the row that says whether the stripe index is
+/// complete and the row that ends the scan.
 const EXTRA_ROWS_PER_PAGE: u64 = 4;
-/// Noise floor for the time per row: the minimum time to read a row from disk. The floor is needed
-/// because the stripes of a small group may still be in memory, where a lookup is ten times faster.
+/// Noise floor for the time per stripe, set to the minimum time to read a row from disk. Without
+/// it, a small metadata group whose stripe rows are still in memory would be ten times faster, and
+/// the difference would count as growth.
 const ROW_READ_FLOOR_US: f64 = 20.0;
 
-/// Options of the reader process.
+/// Options of the hidden command `bench scale-reader`, which `bench scale` runs as a child process.
 #[derive(clap::Args, Clone, Debug)]
 pub struct ReaderArguments {
     /// Directory of the metadata group.

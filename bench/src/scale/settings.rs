@@ -1,5 +1,5 @@
-//! Measures the cost of a policy change, a request, a gateway start and a backup as the number of
-//! users and buckets grows.
+//! Measures the cost of a policy change, of authorizing a request, of starting a gateway, and of a
+//! backup and restore, as the number of users and buckets grows.
 //!
 //! A real metadata replica runs in this process, together with a gateway's metadata client and
 //! caches. Each reported time is the combined CPU time of the replica and the client.
@@ -31,11 +31,11 @@ const SECRET: &str = "a secret key as long as a real one: 40 B";
 const BUCKETS_PER_USER: u64 = 2;
 /// Number of users created per command.
 const USERS_PER_BATCH: u64 = 200;
-/// Number of policy changes measured for each kind of policy. An additional 10% precede them as a
-/// warm-up.
+/// Number of policy changes measured for each kind of policy (user and bucket). Another 10% run
+/// first, unmeasured, as a warm-up.
 const MEASURED_CHANGES: u64 = 200;
 const MEASURED_REQUESTS: u64 = 20_000;
-/// Number of users that send the requests.
+/// Number of distinct users whose requests `measure_authorization` authorizes.
 const ACTIVE_USERS: u64 = 20;
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 const START_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -300,7 +300,7 @@ fn populate_replica(run: &ScaleRun<'_>, replica_dir: &Path, user_count: u64) -> 
     Ok(index_group.checkpoint()?)
 }
 
-/// Authorizes a GET as a gateway does.
+/// Returns whether the user may GET from its first bucket, using the same check as a gateway.
 fn may_read(config: &Config, user_number: u64) -> Result<bool> {
     let access_request = Requester::new(&credentials_for_user(user_number).access_key, SECRET)
         .access_request(bucket_name(user_number, 0)?, None);
@@ -351,7 +351,7 @@ fn bucket_policy_command(
 }
 
 /// Alternates between a policy that denies a user's GETs and one that allows them. Each change is
-/// timed from building the command to the first request that the change affects.
+/// timed from building the command until an authorization check reflects it.
 async fn measure_policy_change(
     label: &str,
     metadata: &Metadata,
@@ -383,7 +383,7 @@ async fn measure_policy_change(
     ))
 }
 
-/// Measures authorization, the only part of a GET that reads users and buckets.
+/// Measures authorization, the only part of a GET that uses the user and bucket configuration.
 fn measure_authorization(config: &Config, user_count: u64) -> Result<Measurement> {
     let initial_cpu_time = read_clock(ClockId::ThreadCPUTime);
     for request_number in 0..MEASURED_REQUESTS {

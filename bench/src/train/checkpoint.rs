@@ -1,5 +1,5 @@
-//! The checkpoint workload: all ranks concurrently save their state as multipart uploads, and read
-//! it back with range requests.
+//! The checkpoint workload: all ranks (the processes of a training job) concurrently save their
+//! state as multipart uploads, and read it back with range requests.
 
 use super::tally::RequestStats;
 use crate::load::LoadClient;
@@ -45,7 +45,8 @@ impl Checkpoint {
         })
     }
 
-    /// Saves a rank's state, stopping early at `deadline`. Returns the number of parts saved.
+    /// Saves a rank's state. At `deadline`, completes the upload with the parts sent so far.
+    /// Returns the number of parts saved.
     pub(super) async fn save(
         &self,
         rank: u16,

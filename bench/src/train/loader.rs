@@ -30,7 +30,7 @@ pub(super) struct TrainingPlan {
     pub(super) batch_size: usize,
     /// GPU time per batch.
     pub(super) step_time: Duration,
-    /// Whether a worker reads each batch of images with one call.
+    /// Whether a worker reads a whole batch with one `get_many` call, instead of one GET per image.
     pub(super) uses_get_many: bool,
 }
 
@@ -177,7 +177,7 @@ async fn run_worker(
     Ok(stats)
 }
 
-/// Groups images into batches as they arrive.
+/// Counts images as they arrive, and tells the simulated GPU the size of each completed batch.
 struct BatchBuilder {
     sender: mpsc::Sender<Result<u64>>,
     batch_size: u64,
@@ -241,8 +241,8 @@ mod tests {
             busy_until: started,
             idle_time: Duration::ZERO,
         };
-        // The first batch arrives at 3 ms, the second while the first is computed, and a half batch
-        // 5 ms after both have finished.
+        // The first batch arrives at 3 ms. The second arrives while the first is being computed. A
+        // half-size batch arrives 5 ms after both have finished.
         assert_eq!(
             (gpu.accept_batch(at_ms(3), 1.0), gpu.idle_time),
             (at_ms(3), Duration::from_millis(3))

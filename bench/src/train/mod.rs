@@ -45,7 +45,7 @@ use tenfour_types::WireEncryption;
 const PART_SIZE_MIN: ByteSize = ByteSize::mib(5);
 /// Maximum average image size. Each worker holds one image in memory.
 const IMAGE_SIZE_MAX: ByteSize = ByteSize::mib(64);
-/// Maximum size of a batch that is read with one call.
+/// Maximum total size of the images that are read with one `get_many` call.
 const BATCH_SIZE_MAX: ByteSize = ByteSize::mib(128);
 
 /// Options of `tenfour bench train`.
@@ -77,7 +77,8 @@ pub struct TrainArguments {
     /// Simulated GPU time per batch. Use 0 to measure the store's maximum image rate.
     #[arg(long, value_name = "TIME", default_value = "20ms")]
     step: Period,
-    /// Number of ranks that save a checkpoint concurrently; 0 skips the checkpoint.
+    /// Number of ranks (training processes) that save a checkpoint concurrently; 0 skips the
+    /// checkpoint workload.
     #[arg(long, value_name = "COUNT", default_value_t = 4, value_parser = value_parser!(u16).range(..=1024))]
     ranks: u16,
     /// Checkpoint size per rank.

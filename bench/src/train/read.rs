@@ -9,10 +9,10 @@ use crate::transport::Worker;
 use anyhow::{Context, Result, ensure};
 use std::time::Instant;
 
-/// Size of each range request for a shard.
+/// Size of each range request when reading a tar shard.
 pub(super) const RANGE_BYTES: u64 = 8 << 20;
 
-/// Reads and verifies images with one call.
+/// Reads and verifies a batch of images with one `get_many` call.
 pub(super) async fn read_images(
     data_set: &DataSet,
     images: &[Object],
@@ -36,7 +36,7 @@ pub(super) struct ObjectCursor<'a> {
     key: String,
     /// Bytes received so far.
     position: u64,
-    /// Used only for shards.
+    /// Used only for tar shards.
     verifier: ShardVerifier,
 }
 
@@ -55,8 +55,8 @@ impl<'a> ObjectCursor<'a> {
         }
     }
 
-    /// Sends the next GET. Returns the number of images that are fully received with its response,
-    /// or `None` at the end of the object.
+    /// Sends the next GET. Returns the number of images that its response completes, or `None` at
+    /// the end of the object.
     pub(super) async fn next(
         &mut self,
         worker: &mut Worker,

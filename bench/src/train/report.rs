@@ -16,8 +16,8 @@ pub(super) struct Row {
     pub(super) transport: String,
     /// Number of images for an epoch workload; number of requests for the other workloads.
     pub(super) operations: u64,
-    /// Latency of all requests. For the tenant workload, only that of the image GETs of the tenant
-    /// with the highest p99.
+    /// The requests whose latency is reported: normally all. For the tenant workload, only the
+    /// image GETs of the tenant with the highest p99.
     pub(super) latency: RequestStats,
     pub(super) bytes: u64,
     pub(super) cost: Cost,

@@ -21,13 +21,13 @@ pub(super) struct DataSet {
     seed: u64,
     prefix: String,
     image_sizes: Vec<u64>,
-    /// The range of images in each shard.
+    /// The range of image numbers in each tar shard.
     shards: Vec<Range<usize>>,
 }
 
 impl DataSet {
-    /// Creates the data set. Image sizes range from 50% to 150% of the given average, and shards
-    /// have about the given size.
+    /// Creates the data set. Image sizes range from 50% to 150% of `image_size`, and each tar shard
+    /// holds about `shard_size` bytes.
     pub(super) fn new(
         seed: u64,
         image_count: usize,
@@ -104,7 +104,8 @@ impl DataSet {
     }
 }
 
-/// Splits the images into shards of about the given size, as equal in size as whole images allow.
+/// Splits the images into tar shards of about `shard_size` bytes, as evenly as possible without
+/// splitting an image.
 fn split_into_shards(image_sizes: &[u64], shard_size: u64) -> Vec<Range<usize>> {
     let total_bytes: u64 = image_sizes.iter().copied().map(member_bytes).sum();
     let shard_count = (total_bytes.saturating_add(shard_size / 2) / shard_size.max(1)).max(1);

@@ -9,7 +9,7 @@ const TAR_BLOCK_BYTES: u64 = BLOCK_BYTES as u64;
 /// Size of the tar end-of-archive marker.
 const END_MARKER_BYTES: u64 = 2 * TAR_BLOCK_BYTES;
 
-/// An image in a shard.
+/// An image stored as a file in a tar shard.
 #[derive(Clone, Debug)]
 pub(super) struct Member {
     pub(super) name: String,

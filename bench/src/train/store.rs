@@ -10,7 +10,7 @@ use std::collections::HashMap;
 use tenfour_client::{Body, S3};
 
 const IMAGE_CONCURRENCY: usize = 16;
-/// Low, because each shard is held in memory in full.
+/// Lower than `IMAGE_CONCURRENCY`, because each tar shard is built entirely in memory.
 const SHARD_CONCURRENCY: usize = 2;
 
 /// Uploads the missing objects, and returns their number.

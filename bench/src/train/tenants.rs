@@ -1,5 +1,5 @@
-//! The multi-tenant workload. Each tenant has its own connections and checkpoints, and all run the
-//! same mix, so that their latencies can be compared.
+//! The multi-tenant workload. Each tenant has its own connections and checkpoints. All tenants run
+//! the same mix of jobs, so that their latencies can be compared.
 
 use super::checkpoint::Checkpoint;
 use super::read::ObjectCursor;
@@ -32,7 +32,7 @@ pub(super) struct TenantStats {
     pub(super) other_requests: RequestStats,
 }
 
-/// Runs one tenant per transport for `duration`.
+/// Runs one tenant for each element of `transports` (that tenant's own connection), for `duration`.
 pub(super) async fn run(
     data_set: &Arc<DataSet>,
     checkpoint: &Checkpoint,

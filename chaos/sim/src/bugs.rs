@@ -1,6 +1,7 @@
 //! `tenfour-sim bugs`: checks that the simulation detects the deliberately planted bugs
-//! (`types/src/bugs.rs`). Each bug is enabled and run with successive seeds until the expected
-//! invariant is violated. The same seed must then pass with the bug disabled.
+//! (`types/src/bugs.rs`). For each bug, the simulation runs with the bug enabled and with
+//! successive seeds, until the expected invariant is violated. The same seed must then pass with
+//! the bug disabled.
 
 use crate::Arguments;
 use crate::kernel::host::{CpuList, disable_aslr};
@@ -18,8 +19,9 @@ use tenfour_types::bugs::{Bug, COMPILED_IN};
 type BugScenario = (Bug, &'static str, &'static [&'static str]);
 
 /// Part of the message that a gateway logs when data was corrupted after it was read from disk.
-/// Digests keep such corruption from reaching clients, so only the log reveals the corruption.
-/// Simulated memory and links never corrupt data, so in a simulation this message indicates a bug.
+/// Digest checks keep such data from reaching clients, so only the log reveals the corruption.
+/// Simulated memory and network links never corrupt data, so in a simulation this message indicates
+/// a bug.
 const CORRUPTION_LOG: &str = "shards arrived damaged but are intact";
 
 const SCENARIOS: [BugScenario; 22] = [
@@ -46,8 +48,8 @@ const SCENARIOS: [BugScenario; 22] = [
         "--plain --load-s 1.5 --bytes-max 10KiB --faults no-metadata@1:300+1100",
         &["I2"],
     ),
-    // Responses arrive seconds late, and other clients write the same keys before the command is
-    // retried.
+    // Responses arrive seconds late, so a gateway retries a metadata command that was already
+    // applied. Other clients write the same keys before the retry.
     (
         Bug::NoCommandDeduplication,
         "--plain --load-s 2 --bytes-max 10KiB --clients 8 --timeout-scale 0.2 --faults \
@@ -61,7 +63,7 @@ const SCENARIOS: [BugScenario; 22] = [
          slow@8:300+1200,slow@9:300+1200,slow@10:300+1200",
         &["I3", CORRUPTION_LOG],
     ),
-    // A gateway stores shards, but cannot commit until seconds later.
+    // A gateway stores shards, but cannot commit the object's metadata until seconds later.
     (
         Bug::GcByTimeout,
         "--plain --load-s 3 --bytes-max 100KiB --clients 8 --timeout-scale 0.2 --faults \
@@ -77,8 +79,8 @@ const SCENARIOS: [BugScenario; 22] = [
          no-metadata@28:500+2300,drain@4:520+3000,drain@5:520+3000,drain@6:520+3000,drain@7:520+3000,drain@8:520+3000,drain@9:520+3000,drain@10:520+3000,drain@11:520+3000,drain@12:520+3000,drain@13:520+3000",
         &["I5", "I7"],
     ),
-    // Shards written to substitute disks move back to their assigned disks. The move is so slow
-    // that it overlaps a garbage collection scan.
+    // Shards that were written to substitute disks while their nodes were down move back to their
+    // assigned disks. The move is so slow that it overlaps a garbage collection scan.
     (
         Bug::VerifiedCopyNotPinned,
         "--plain --load-s 3 --bytes-max 100KiB --clients 6 --timeout-scale 0.2 --faults \
@@ -109,7 +111,7 @@ const SCENARIOS: [BugScenario; 22] = [
         "--load-s 5 --bytes-max 10KiB --clients 4 --faults slow@18:1000+4000",
         &["I2"],
     ),
-    // A user's access is revoked.
+    // The workload revokes a user's access.
     (
         Bug::StalePermissions,
         "--load-s 1.5 --bytes-max 10KiB --clients 1 --faults none",
@@ -134,14 +136,14 @@ const SCENARIOS: [BugScenario; 22] = [
         "--plain --load-s 1 --bytes-max 100KiB --nodes 3 --faults kill@4:400+500",
         &["I3"],
     ),
-    // Batches name keys that have not been written yet, followed by keys that have.
+    // Batch reads request keys that do not exist yet, followed by keys that do.
     (
         Bug::BatchOmitsMissingKeys,
         "--load-s 1 --bytes-max 10KiB --clients 4 --faults none",
         &["I2", "I3"],
     ),
-    // Several object versions of the same size are loaded into gateway memory for one-sided reads,
-    // and all are read afterwards.
+    // Several object versions of the same size are loaded into gateway memory for one-sided RDMA
+    // reads, and all are read afterwards.
     (
         Bug::LoadedCopyReused,
         "--load-s 2 --bytes-max 10KiB --clients 1 --faults none",
@@ -161,8 +163,8 @@ const SCENARIOS: [BugScenario; 22] = [
          flip-bits@4:50+10,flip-bits@5:60+10,flip-bits@6:70+10,flip-bits@7:80+10",
         &["I3"],
     ),
-    // Nodes are paused while direct read orders wait in their sockets. The nodes then write to the
-    // client's memory after the read has returned.
+    // Nodes are paused while requests for direct reads are queued in their sockets. Once resumed,
+    // the nodes write to the client's memory after its read call has returned.
     (
         Bug::DirectGrantNotRevoked,
         "--plain --direct-reads --load-s 1.5 --bytes-max 10KiB --clients 1 --faults \
@@ -174,7 +176,8 @@ const SCENARIOS: [BugScenario; 22] = [
 /// Options of `tenfour-sim bugs`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct BugsArguments {
-    /// Number of seeds to try for each bug; a bug that is not found counts as a failure.
+    /// Maximum number of seeds to try for each bug; the command fails if none of them exposes the
+    /// bug.
     #[arg(long, value_name = "N", default_value_t = 100)]
     seeds: u64,
     /// Search only for this bug.

@@ -49,7 +49,7 @@ pub struct ClusterSize {
     pub gateways: usize,
 }
 
-/// The cluster's machines, numbered from 1.
+/// The cluster's machines, numbered from 1: metadata replicas first, then nodes, then gateways.
 pub struct Cluster {
     size: ClusterSize,
     direct_reads: bool,
@@ -196,8 +196,8 @@ impl Cluster {
             .collect()
     }
 
-    /// Returns the machine's directory. The final disk check finds the nodes' directories by their
-    /// `node-` prefix.
+    /// Returns the machine's directory. The disk check at the end of a run finds the nodes'
+    /// directories by their `node-` prefix.
     pub fn dir(&self, machine: Machine) -> String {
         let role = match self.role(machine) {
             Role::Meta => "meta",
@@ -230,7 +230,7 @@ impl Cluster {
         }
     }
 
-    /// Deletes the nodes' indexes, which they can rebuild from their segments.
+    /// Deletes each node's on-disk index, which the node can rebuild from its segment files.
     pub fn delete_indexes(&self) -> Result<()> {
         for machine in self.machines_of(Role::Node) {
             std::fs::remove_dir_all(Path::new(&self.dir(machine)).join("target/index"))?;

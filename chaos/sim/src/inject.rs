@@ -1,4 +1,4 @@
-//! Injects the planned faults, and heals them afterwards.
+//! Injects the planned faults, and ends each one after its duration.
 
 use crate::cluster::{Cluster, Role};
 use crate::kernel::faults::{self, DiskFault};
@@ -153,7 +153,7 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
         Kind::Clock => {
             let hour_ns = Duration::from_secs(3600).as_nanos() as i64;
             let skew_ns = (fault.parameter as i64) % hour_ns;
-            // The rate ranges from half to twice the normal speed.
+            // The clock runs at between half and twice the normal speed (1024).
             faults::set_clock(machine, skew_ns, 512 + (fault.parameter >> 32) % 1536);
             sleep(fault.duration).await;
             faults::set_clock(machine, 0, 1024);
@@ -175,7 +175,8 @@ async fn corrupt_disk(cluster: &Cluster, fault: &Fault) -> Result<String> {
     snapshot.lose_writes(fault.kind == Kind::StrayWrite, &mut random)
 }
 
-/// Sends an operator command, and retries until it gets a response.
+/// Sends a cluster command as an operator would, and retries until the metadata service responds. A
+/// rejection is ignored.
 async fn run_admin_command(metadata: &Metadata, command: ClusterCommand) {
     while let Err(error) = metadata.cluster_command(command.clone()).await {
         kernel::trace_message(&format!("{command:?}: {error}"));

@@ -1,11 +1,11 @@
-//! `tenfour-sim`: simulates a whole cluster in one process, from one seed.
+//! `tenfour-sim`: simulates a whole cluster in one process, deterministically from one random seed.
 //!
 //! The parent process starts a fresh child process for each seed, and reports the results. An
 //! earlier run therefore cannot affect the next one, not even through its memory layout.
 //!
 //! Start reading at the module `run`, which runs one seed. `cluster` starts the servers, `plan`
 //! generates the fault schedule, and `inject` applies the schedule. `world` spawns the child
-//! process.
+//! process for a seed and contains its entry point.
 //!
 //! On architectures other than x86-64 the crate is empty, because the simulated kernel does not
 //! support them.
@@ -35,7 +35,7 @@ use tenfour_types::bugs::{Bug, COMPILED_IN};
 use world::{Outcome, SeedProcess};
 
 /// Deterministic simulation of a whole cluster in one process: the real servers on simulated
-/// machines, disks, clocks and links.
+/// machines, disks, clocks and networks.
 #[derive(Parser, Clone, Debug)]
 #[command(name = "tenfour-sim", version)]
 struct Arguments {
@@ -60,7 +60,7 @@ struct Arguments {
     /// Number of clients per gateway.
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=64))]
     clients: u16,
-    /// Maximum object size; 11MiB spans two stripes.
+    /// Maximum object size; an object of 11MiB spans two stripes.
     #[arg(long, value_name = "SIZE", default_value = "1MiB")]
     bytes_max: ByteSize,
     /// Use only the unversioned bucket.
@@ -88,7 +88,7 @@ struct Arguments {
     /// Number of seeds to run in parallel [default: the number of CPUs].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=256))]
     jobs: Option<u16>,
-    /// Run the seed in this process (internal).
+    /// Internal: run the seed in this process instead of in a child process.
     #[arg(long, hide = true)]
     world: bool,
     #[command(subcommand)]

@@ -2,9 +2,9 @@
 //! budget, which is the set of concurrent faults that the store must survive.
 //!
 //! At any time, faults affect at most [`FAULTY_NODES_MAX`] nodes, a minority of the metadata
-//! replicas, and all gateways but one. All faults end together with the client load; after that,
-//! all data must be served again. In a [small](is_small) cluster, faults affect only one node at a
-//! time.
+//! replicas, and all but one of the gateways. All faults end by the time the client load ends;
+//! after that, all data must be served again. In a [small](is_small) cluster, faults affect only
+//! one node at a time.
 
 use crate::cluster::{Cluster, Role};
 use crate::kernel::{Machine, Random};
@@ -16,7 +16,7 @@ use std::str::FromStr;
 use std::time::Duration;
 use tenfour_chaos::schedule::is_small;
 
-/// Up to 4 of a stripe's 14 shards may be unavailable.
+/// Equal to the number of parity shards: up to 4 of a stripe's 14 shards may be unavailable.
 pub const FAULTY_NODES_MAX: usize = 4;
 /// Maximum number of nodes that lose data in one run. The limit is below the number of parity
 /// shards (4), because a node may receive two shards of a stripe while other nodes are down.
@@ -24,8 +24,8 @@ const DATA_LOSS_NODES_MAX: usize = 2;
 /// Duration of the load before the first fault.
 const WARM_UP_DURATION: Duration = Duration::from_millis(300);
 
-/// The `Fault::parameter` of faults given on the command line. This value yields a 50 ms delay for
-/// `slow`, and both directions for `partition`.
+/// The `Fault::parameter` of faults given on the command line. With this value, `slow` adds a 50 ms
+/// delay, and `partition` cuts both directions.
 const EXPLICIT_FAULT_PARAMETER: u64 = 48_999_999;
 
 /// A kind of fault.
@@ -44,8 +44,8 @@ pub enum Kind {
     /// Delay some of the machine's traffic by seconds, so that a request may arrive after the
     /// sender has retried it.
     Late,
-    /// Reset the machine's connections repeatedly, so that requests are executed but lose their
-    /// responses, and are retried.
+    /// Reset the machine's connections repeatedly, so that requests are executed, their responses
+    /// are lost, and the senders retry them.
     Reset,
     /// Make the machine's wall clock jump, and its clocks run too fast or too slow.
     Clock,
@@ -72,11 +72,13 @@ pub enum Kind {
     /// Move a metadata group to a spare replica, which is added as the last machine. This kind and
     /// the kinds below are injected only if named in `--faults`.
     Move,
-    /// Restart a metadata replica from a volume snapshot that is as old as the fault's duration.
+    /// Snapshot a metadata replica's volume, and after the fault's duration restart the replica
+    /// from that stale snapshot.
     Rollback,
     /// Limit the bandwidth of a metadata replica's links to between 16 and 512 kB/s.
     Throttle,
-    /// Make the Raft cores of a metadata replica panic. Requires a build with planted bugs.
+    /// Make a metadata replica's Raft core tasks panic. Requires a build with `--features
+    /// planted-bugs`.
     RaftPanic,
 }
 
@@ -101,8 +103,8 @@ impl Kind {
     /// Returns how long a machine still counts as faulty after the fault has ended.
     fn recovery_time(self) -> Duration {
         match self {
-            // If the replica was the leader, it gets the lost log entries back only after a new
-            // election.
+            // If the rolled-back replica was the leader, it gets its lost log entries back only
+            // after a new election.
             Self::Rollback => 5 * RECOVERY_TIME,
             Self::RaftPanic => PANIC_RESTART_TIME + RECOVERY_TIME,
             _ => RECOVERY_TIME,
@@ -131,7 +133,8 @@ pub struct Fault {
     pub duration: Duration,
     pub machine: Machine,
     pub kind: Kind,
-    /// A parameter whose meaning depends on the kind, such as a direction or an amount.
+    /// A random value from which the fault's details are derived, such as a partition's direction
+    /// or a delay.
     pub parameter: u64,
 }
 
@@ -330,8 +333,9 @@ fn is_within_budget(
         return false;
     }
     let is_small = is_small(cluster.machines_of(Role::Node).count());
-    // In a small cluster, allow no data loss after an earlier fault that may have displaced shards.
-    // One node may then hold more shards of a stripe than the stripe can lose.
+    // A fault can displace shards, so that they are written to substitute nodes. In a small
+    // cluster, one node may then hold more shards of a stripe than the stripe can lose. So allow no
+    // data loss after such a fault.
     let may_displace_shards =
         |fault: &Fault| cluster.role(fault.machine) != Role::Meta || fault.kind == Kind::Blackout;
     if is_small && candidate.kind.loses_data() && faults.iter().any(may_displace_shards) {
@@ -347,7 +351,7 @@ fn is_within_budget(
     let max_faulty_machines = match role {
         Role::Node if is_small => 1,
         Role::Node => FAULTY_NODES_MAX,
-        // With a single replica or gateway, these limits are 0. They are raised to 1 below, which
+        // With a single replica or gateway, its limit is 0. `max(1)` below raises it to 1, which
         // lets the only replica or gateway fail too. The cluster is then unavailable until that
         // machine recovers.
         Role::Meta => (cluster.voter_count() - 1) / 2,

@@ -67,8 +67,8 @@ fn copy_durably(source_path: &Path, destination_path: &Path) -> io::Result<()> {
     destination.sync_all()
 }
 
-/// Makes the Raft cores of a replica panic. The replica should then exit, and its supervisor should
-/// restart it.
+/// Makes a replica's Raft core tasks panic, by creating `RAFT_PANIC_FILE` in its data directory.
+/// The replica should then exit, and its supervisor should restart it.
 pub async fn panic_raft_cores(cluster: &Cluster, machine: Machine) -> Result<()> {
     File::create(data_directory(cluster, machine).join(RAFT_PANIC_FILE))?;
     sleep(PANIC_RESTART_TIME).await;

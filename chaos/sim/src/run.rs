@@ -1,5 +1,5 @@
-//! Runs one seed in this process: starts a cluster, runs clients while faults are injected, heals
-//! the faults, and verifies all data.
+//! Runs one seed in this process: starts a cluster, runs clients while faults are injected, waits
+//! for the faults to end, and verifies all data.
 
 use crate::cluster::{Cluster, ClusterSize};
 use crate::inject::inject_faults;
@@ -96,7 +96,7 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     }
     let mut direct_reader = None;
     if options.direct_reads {
-        // The first gateway encrypts objects, which rules out direct reads.
+        // Use the second gateway: the first one encrypts objects, which rules out direct reads.
         let endpoint = cluster.rdma_endpoints().into_iter().nth(1);
         let endpoint = endpoint.context("--direct-reads needs at least two gateways")?;
         direct_reader = Some(DirectReader::prepare(&endpoint, seed).await?);
@@ -167,8 +167,8 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     let faults = plan_faults(seed, options.load_duration, &options.faults, &cluster);
     let injection_errors = inject_faults(&cluster, &metadata, &faults, load_start).await;
     workers.join_all().await;
-    // Wait for permission changes in flight. Gateways may already enforce such a change before the
-    // history records it.
+    // Wait for permission changes in flight. Otherwise, gateways could already enforce a change
+    // that the history has not recorded yet.
     permission_tasks.join_all().await;
     let handle_reports = handle_tasks.join_all().await;
     kernel::trace_message("all faults have ended; reading everything back");
@@ -202,9 +202,9 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
         kernel::trace_message("everything was read back; waiting for all stripes to be intact");
         lifecycle_day_task.abort_all();
         let may_have_lost_data = faults.iter().any(|fault| fault.kind.loses_data());
-        // If an object's stripes were garbage-collected by mistake, their metadata entries are gone
-        // too. The stripe checks then find nothing wrong, so only reading the object detects the
-        // loss.
+        // If an object's stripes were garbage-collected by mistake, their rows in the stripe table
+        // are gone too. The stripe checks then find nothing wrong, so only reading the object
+        // detects the loss.
         let read_back = async || {
             read_all(endpoints.get(..1).unwrap_or_default(), &journal, seed)
                 .await
@@ -254,10 +254,10 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
 /// Waits for the cluster to converge, calls `read_back` once more, stops the cluster, and compares
 /// its disks with the metadata.
 ///
-/// A corrupted disk may have lost tombstones from its log. The deleted shards are then still on
-/// disk but not in the node's index, and show up as uncollected garbage. In that case this function
-/// rebuilds the nodes' indexes, so that the shards are garbage-collected again, and repeats the
-/// checks once.
+/// A corrupted disk may have lost tombstones from its segment files. The deleted shards are then
+/// still on disk but not in the node's index, so they are never garbage-collected. In that case
+/// this function deletes the nodes' indexes and restarts the cluster. The rebuilt indexes include
+/// those shards, which are then collected, and the checks are repeated once.
 async fn verify_quiescent(
     cluster: &Cluster,
     meta_replica_count: usize,
@@ -296,7 +296,8 @@ fn is_only_garbage(violations: &[Violation]) -> bool {
             .all(|violation| violation.invariant == "I6")
 }
 
-/// Waits until every gateway serves, creates the buckets, and returns an endpoint for each gateway.
+/// Waits until every gateway serves requests, creates the buckets, and returns a client endpoint
+/// for each gateway.
 async fn open_endpoints(cluster: &Cluster, use_versioned_bucket: bool) -> Result<Vec<Endpoint>> {
     let (access_key, secret_key) = tenfour_chaos::cluster::KEYS;
     let (version_registry, mut endpoints) = (VersionRegistry::default(), Vec::new());

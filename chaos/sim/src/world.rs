@@ -16,11 +16,11 @@ use std::time::Duration;
 use tenfour_chaos::load::history::{Outcome as OperationOutcome, Record};
 use tenfour_types::bugs::ENV_VAR;
 
-/// Prefix of the output line with the hash of the simulation's steps, which is used to check
+/// Prefix of the output line with the hash of all simulated system calls, which is used to check
 /// determinism.
 const DIGEST_PREFIX: &str = "digest ";
-/// The CPU time limit of a run is the first value, plus the second value times the load duration. A
-/// run that exceeds the limit is considered stuck.
+/// (base, factor): a run's CPU time limit is base + factor * load duration. A run that exceeds the
+/// limit is considered stuck.
 const CPU_TIME_BASE_AND_LOAD_FACTOR: (Duration, u32) = (Duration::from_secs(60), 60);
 /// Maximum number of history records printed per key.
 const PRINTED_RECORDS_MAX: usize = 40;
@@ -35,20 +35,21 @@ pub struct SeedProcess {
 pub struct Outcome {
     /// Human-readable report: one line, plus details of any violations.
     pub text: String,
-    /// The number of steps and their hash, as printed by the child. Two runs of one seed must print
-    /// the same value.
+    /// The number of simulated system calls and their hash, as printed by the child. Two runs of
+    /// one seed must print the same value.
     pub digest: String,
     /// Whether all invariants held.
     pub passed: bool,
 }
 
 impl SeedProcess {
-    /// Spawns the process for a seed. If `trace_path` is given, the simulation's steps are logged
-    /// to that file.
+    /// Spawns the process for a seed. If `trace_path` is given, the run's trace is written to that
+    /// file.
     pub fn start(arguments: &Arguments, seed: u64, trace_path: Option<&Path>) -> Result<Self> {
         let mut command = Command::new(std::env::current_exe()?);
         // Pad the seed to a fixed length, and clear the environment. Stack and heap addresses
-        // depend on the size of the arguments and of the environment.
+        // depend on the size of the arguments and of the environment, and must be the same in every
+        // run.
         command
             .env_clear()
             .args(["--world", "--seed", &format!("{seed:020}")]);
@@ -149,10 +150,10 @@ pub fn run_in_process(arguments: &Arguments) -> Result<bool> {
         CPU_TIME_BASE_AND_LOAD_FACTOR.0 + options.load_duration * CPU_TIME_BASE_AND_LOAD_FACTOR.1,
     );
     tenfour_daemon::log::init("info")?;
-    // Seed AWS-LC before the simulation starts. Otherwise it would seed itself on first use, under
-    // a process-wide lock that a killed machine would never release. AWS-LC's random output differs
-    // between runs. Runs stay deterministic because that output is used only for fixed-length TLS
-    // key shares.
+    // Initialise AWS-LC's random number generator before the simulation starts. Otherwise it would
+    // initialise itself on first use, under a process-wide lock that a killed machine would never
+    // release. Its output differs between runs, but is used only for fixed-length TLS key shares,
+    // so runs stay deterministic.
     aws_lc_rs::rand::fill(&mut [0]).context("failed to seed AWS-LC")?;
     kernel::init(seed).map_err(anyhow::Error::msg)?;
     let result = run_seed(seed, &options);

@@ -27,12 +27,14 @@ const REQUEST_RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 /// for the supervisor's backoff: if a process exits twice, its restart is delayed by several
 /// seconds.
 const RESTART_GRACE_US: u64 = 25_000_000;
-/// Like `RESTART_GRACE_US`, for a gateway that exits once more after its restart.
+/// Like `RESTART_GRACE_US`, for `FaultKind::StopGateway`: the gateway is restarted to arm a
+/// failpoint, and then exits again when it reaches the failpoint.
 const DOUBLE_RESTART_GRACE_US: u64 = 60_000_000;
-/// Time after a fault that exceeds the budget, during which any gateway may still fail requests.
+/// Time after a fault that exceeds the fault budget, during which any gateway may still fail
+/// requests.
 const FULL_RESTART_GRACE_US: u64 = 40_000_000;
-/// Clients with this id or higher are exempt from the check: they either connect through the
-/// fault-injecting proxy or are not part of the load.
+/// Clients with this id or higher are exempt from the availability check: they either connect
+/// through the fault-injecting proxy or are not part of the load.
 pub const FIRST_PROXIED_CLIENT: u16 = 900;
 /// First client ids of the final read pass and the final write pass.
 const FIRST_READER_ID: u16 = 1000;
@@ -268,7 +270,7 @@ mod tests {
 
     #[tokio::test]
     async fn write_that_never_succeeds_is_a_violation() {
-        // The listener is dropped at once, so the port is closed.
+        // The listener is dropped immediately, so the port is closed.
         let closed_address = std::net::TcpListener::bind("127.0.0.1:0")
             .unwrap()
             .local_addr()

@@ -113,8 +113,9 @@ async fn wait_while_pending(
     }
 }
 
-/// Waits until garbage is collected. First the metadata groups must release all overwritten data
-/// that they retain for readers. Then every node must scan all its shards.
+/// Waits until garbage is collected. First the metadata groups must free all overwritten data that
+/// they retain for reads in progress. Then every node must complete a new garbage collection pass
+/// over its shards.
 async fn wait_for_gc_completion(metadata: &Metadata) -> Result<Duration> {
     let mut initial_pass_counts = BTreeMap::new();
     wait_while_pending(GC_TIMEOUT, async || {
@@ -200,7 +201,8 @@ pub async fn wait_for_convergence(
     Ok(convergence)
 }
 
-/// Waits until every stripe has all its shards intact on their home disks. Returns the elapsed time.
+/// Waits until every stripe has all its shards intact on their assigned disks. Returns the elapsed
+/// time.
 pub async fn wait_until_intact(cluster: &Cluster, timeout: Duration) -> Result<Duration> {
     let gateway = start_internal_gateway(&cluster_section_of(&cluster.dir)?, Fabric::Auto).await?;
     let wait_result =
@@ -232,7 +234,7 @@ pub async fn wait_until_readable(cluster: &Cluster, timeout: Duration) -> Result
     .await
 }
 
-/// Waits up to `timeout` until every stripe has all its shards intact on their home disks, and
+/// Waits up to `timeout` until every stripe has all its shards intact on their assigned disks, and
 /// optionally until garbage is collected. Then compares the state of the `replica_count` metadata
 /// replicas. `gateway` is an internal gateway that serves no clients.
 pub async fn converge(

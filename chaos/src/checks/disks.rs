@@ -2,7 +2,7 @@
 //! have its 14 shards (I5), and no other shard may take up space (I6).
 //!
 //! Segment files are scanned in full, according to the format in `docs/ON_DISK.md`. The nodes'
-//! indexes are ignored, so state that exists only in an index does not count.
+//! indexes are ignored, so a shard or deletion that is recorded only in an index does not count.
 
 use crate::checks::Violation;
 use crate::checks::convergence::StripeTable;
@@ -18,7 +18,7 @@ use tenfour_node::store::{
 use tenfour_types::DiskId;
 use tenfour_types::record::{ShardHeader, Stamp, header_bytes};
 
-/// Alignment of records and segments.
+/// Alignment of records and segment headers within a segment file.
 const BLOCK_BYTES: usize = 4096;
 /// Maximum number of missing or damaged shards that are reported individually.
 const REPORTED_PROBLEMS_MAX: usize = 8;
@@ -50,7 +50,8 @@ pub struct DiskReport {
 }
 
 /// Compares the disks of the cluster in `cluster_dir` with the stripe table, and returns the report
-/// and its violations. An unreadable disk is a violation too.
+/// and its violations. An unreadable disk is a violation too, and so are orphaned shards if
+/// `forbid_orphans` is set.
 pub fn check(
     cluster_dir: &Path,
     table: &StripeTable,
@@ -257,9 +258,9 @@ fn read_disk_shards(dir: &Path, superblock: &Superblock) -> Result<HashMap<Shard
     Ok(copies)
 }
 
-/// Adds a segment's entries to `events`, keyed by sequence number. Skips records with a damaged
-/// header, as a node does. A node can no longer find such a record, and the record's space is freed
-/// together with its segment.
+/// Adds a segment's records to `events`, keyed by sequence number. Skips records with a damaged
+/// header, as a node does. Such a record is not an orphan: a node can no longer find it, and its
+/// space is freed together with its segment.
 fn read_segment(segment: &[u8], superblock: &Superblock, events: &mut BTreeMap<u64, SegmentEvent>) {
     let headers = [0, BLOCK_BYTES]
         .into_iter()

@@ -1,9 +1,11 @@
-//! Workload for object handles. Through each gateway, a user (the holder) opens objects and keeps
-//! reading them while root overwrites and deletes them, and finally revokes the holder's access.
+//! Workload for the native client's object handles. Through each gateway, a user (the holder) opens
+//! objects and keeps reading them while root overwrites and deletes them, and finally revokes the
+//! holder's access.
 //!
-//! A read must return bytes of the opened version (I3). Once the gateway has denied the holder's
-//! requests for one second, reads through open handles must fail too (I12). Each round uses a new
-//! key, so that a policy change with an unknown outcome cannot restore access later.
+//! A read must return bytes of the opened version (invariant I3). Once the gateway has denied the
+//! holder's requests for one second, reads through open handles must fail too (I12). Each round
+//! uses a new key, so that an earlier policy change that timed out cannot restore access by taking
+//! effect late.
 
 use crate::cluster::KEYS;
 use crate::load::endpoint::BUCKET;
@@ -29,8 +31,8 @@ const ROUND_TIMEOUT: Duration = Duration::from_secs(20);
 const PAUSE: Duration = Duration::from_millis(100);
 /// Number of pauses that add up to one second, the time limit for revoking a handle.
 const REVOCATION_PAUSE_COUNT: u32 = 10;
-/// Number of small objects that stay open for the whole run. Each is stored alone in a stripe, so
-/// that repacking moves them.
+/// Number of small objects that stay open for the whole run. Each is the only object in its stripe,
+/// so that repacking moves it while it is open.
 const KEPT_OBJECT_COUNT: u32 = 16;
 
 #[derive(Default)]
@@ -43,7 +45,7 @@ pub struct HandleReport {
 }
 
 impl HandleReport {
-    /// In a run without faults, failed operations are violations too.
+    /// Returns the violations. In a run without faults, failed operations are violations too.
     pub fn into_violations(mut self, had_faults: bool) -> Vec<Violation> {
         let failures = self.failures.into_iter().filter(|_| !had_faults);
         let to_violation = |error| Violation::new("I7", format!("handle workload: {error}"));
@@ -273,8 +275,8 @@ impl Holder<'_> {
     }
 }
 
-/// Replaces the bucket's policy with one that lets the holder read `key` and the objects under
-/// `kept/`. It also grants `s3:ListBucket`, so that a missing key is not reported as
+/// Replaces the bucket's policy with one that lets the holder read only `key` and the objects under
+/// `kept/`. The policy also grants `s3:ListBucket`, so that a missing key is not reported as
 /// `AccessDenied`.
 async fn allow_reads(bucket: &S3, key: &str) -> Result<()> {
     let (arn, user) = (

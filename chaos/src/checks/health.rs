@@ -1,14 +1,15 @@
-//! Checks the health model that `tenfour status` displays (invariant I13). The model must never
-//! overstate how many losses the cluster survives, and must never be `ok` while all writes fail.
+//! Checks the health report that `tenfour status` displays (invariant I13). The report must never
+//! overstate how many failures the cluster can survive, and must never be `ok` while all writes
+//! fail.
 //!
-//! [`watch`] samples the model during the faults. Each sample includes an independent upper bound
-//! on the fault tolerance. The bound is computed from the stripe table and from the processes that
-//! `/proc` shows as dead or stopped. [`check`] compares the model with that bound. A heavily loaded
-//! machine causes no false alarms, because delays can only lower the reported tolerance and raise
-//! the bound.
+//! [`watch`] samples the report during the faults. Each sample includes an independent upper bound
+//! on the fault tolerance, computed from the stripe table and from the processes that `/proc` shows
+//! as dead or stopped. [`check`] compares the report with that bound. A heavily loaded machine
+//! causes no false alarms, because delays can only lower the reported tolerance and raise the
+//! bound.
 //!
 //! After the run, [`verify_claimed_tolerance`] stops as many processes as the reported fault
-//! tolerance allows.
+//! tolerance allows, and checks that all data is still readable.
 
 use crate::checks::Violation;
 use crate::checks::availability::{FIRST_PROXIED_CLIENT, RECOVERY_TIMEOUT, is_gateway_faulted};
@@ -50,7 +51,7 @@ pub struct FailureTolerance {
 }
 
 impl FailureTolerance {
-    /// No tolerance is known or left, for any kind of failure.
+    /// For every kind of failure, the tolerance is either unknown or already exceeded.
     pub const NONE: Self = Self {
         nodes: None,
         disks: None,
@@ -58,8 +59,8 @@ impl FailureTolerance {
     };
 
     fn from_health(health: &Health) -> Self {
-        // Ignore the tolerance if the model's scan of the stripes was incomplete, because the model
-        // itself then warns that the tolerance may be too high.
+        // Ignore the tolerance if the health report's scan of the stripes was incomplete, because
+        // the report itself then warns that the tolerance may be too high.
         let tolerance = health.tolerance.filter(|_| health.stripes.is_complete);
         let (nodes, disks) = tolerance
             .map(|tolerance| (tolerance.nodes, tolerance.disks))
@@ -72,7 +73,8 @@ impl FailureTolerance {
     }
 
     /// Computes an upper bound on the fault tolerance of the stripes in `rows` while
-    /// `down_processes` are down. Deliberately shares no code with the health model.
+    /// `down_processes` are down. Deliberately shares no code with the health report that it
+    /// checks.
     pub fn upper_bound<'a>(
         map: &ClusterMap,
         rows: impl Iterator<Item = &'a StripeRow>,
@@ -123,9 +125,9 @@ impl FailureTolerance {
     }
 }
 
-/// Returns how many failure domains (nodes or disks) can be lost while the stripe stays readable.
-/// Assumes the worst case, in which the domains with the most shards are lost first. A shard with
-/// several possible copies is assumed to survive.
+/// Returns how many failure domains (nodes or disks) can be lost while the stripe stays readable,
+/// or `None` if it is already unreadable. Assumes the worst case, in which the domains with the
+/// most shards are lost first. A shard that may be on more than one disk is assumed to survive.
 fn tolerated_losses<D: Ord>(
     copies_per_shard: &[Vec<DiskId>],
     shape: Shape,
@@ -147,7 +149,7 @@ fn tolerated_losses<D: Ord>(
         .last()
 }
 
-/// One query of the health model.
+/// The result of one query of the health report.
 #[derive(Clone, Debug)]
 pub struct Sample {
     /// When the query started, in µs.
@@ -156,13 +158,13 @@ pub struct Sample {
     pub ended_us: u64,
     /// Whether the reported health state was `ok`.
     pub is_ok: bool,
-    /// The fault tolerance that the model reported.
+    /// The fault tolerance that the health report claimed.
     pub claimed_tolerance: FailureTolerance,
     /// An upper bound on the actual fault tolerance, valid throughout the query.
     pub upper_bound: FailureTolerance,
 }
 
-/// Samples the health model until `deadline`.
+/// Samples the health report until `deadline`.
 pub async fn watch(
     cluster: &Cluster,
     metadata: &Metadata,
@@ -233,7 +235,7 @@ fn unchanged_stripes<'a>(
 }
 
 /// Returns the names of the dead or stopped processes. A stopped process is paired with its context
-/// switch counts, so that comparing two results reveals whether the process ran in between.
+/// switch counts, so that the results of two calls differ if the process ran in between.
 fn down_processes(cluster: &Cluster) -> BTreeSet<(String, String)> {
     let pids = cluster.pids();
     let entry_if_down = |name: &String| {
@@ -256,8 +258,8 @@ fn down_processes(cluster: &Cluster) -> BTreeSet<(String, String)> {
         .collect()
 }
 
-/// Reports the first time that the model overstated the fault tolerance, and the first write outage
-/// during which the model reported `ok`.
+/// Returns a violation for the first time that the health report overstated the fault tolerance,
+/// and for the first write outage during which the report said `ok`.
 pub fn check(samples: &[Sample], history: &[Record], faults: &[InjectedFault]) -> Vec<Violation> {
     let is_overstated_throughout = |window: &&[Sample]| {
         window
@@ -339,9 +341,10 @@ fn find_outage(
         })
 }
 
-/// Stops as many nodes and metadata replicas as the model allows, and verifies that every stripe
-/// still has enough intact shards. All shards must be intact beforehand, since the model does not
-/// account for undetected damage. Returns the names of the stopped processes.
+/// Stops as many nodes and metadata replicas as the health report says the cluster tolerates, and
+/// verifies that every stripe still has enough intact shards. All shards must be intact beforehand,
+/// since the report does not account for undetected damage. Returns the names of the stopped
+/// processes.
 pub async fn verify_claimed_tolerance(
     cluster: &Cluster,
     metadata: &Metadata,
@@ -377,8 +380,8 @@ pub async fn verify_claimed_tolerance(
     Ok(victim_names)
 }
 
-/// Waits until the model reports a tolerance for both nodes and metadata replicas, and returns the
-/// two counts.
+/// Waits until the health report gives a tolerance for both nodes and metadata replicas, and
+/// returns the two counts.
 async fn wait_for_claimed_tolerance(metadata: &Metadata) -> Result<(usize, usize)> {
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
     loop {

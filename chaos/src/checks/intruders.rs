@@ -1,6 +1,6 @@
 //! Misbehaving clients ("intruders"), which check two invariants. Requests with a wrong secret or
-//! an expired URL must be rejected by every gateway (I10). An unfinished upload must never become
-//! visible (I4), whether it is aborted mid-body or trickled a byte at a time.
+//! an expired URL must be rejected by every gateway (I10). An upload that is aborted mid-body must
+//! never become visible (I4), even if its last bytes were trickled one at a time.
 //!
 //! Each intruder talks to one gateway over plain HTTP, at the same time as the regular load and
 //! under the same faults. An unreachable gateway is not a violation.
@@ -29,7 +29,8 @@ const URL_EXPIRY_DELAY: Duration = Duration::from_millis(2500);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum declared size of an aborted upload.
 const ABORTED_UPLOAD_BYTES_MAX: u64 = 3 << 20;
-/// Maximum number of bytes trickled one at a time, and the pause after each.
+/// The maximum number of bytes that an aborted upload sends one at a time, and the pause after each
+/// byte.
 const TRICKLE_BYTES_AND_PAUSE: (u32, Duration) = (6, Duration::from_secs(1));
 /// Client id of the first intruder.
 const FIRST_INTRUDER_ID: u16 = 2000;
@@ -112,7 +113,8 @@ impl Intruder {
         keys().choose(&mut self.random).cloned().unwrap_or_default()
     }
 
-    /// Sends a request with an invalid presigned URL, and checks that it is rejected.
+    /// Sends a request with an invalid presigned URL, and checks that it is rejected. With a
+    /// non-zero `send_delay`, the URL expires before it is sent.
     async fn send_unauthorized(&mut self, description: &str, secret: &str, send_delay: Duration) {
         let (key, credentials) = (self.random_key(), Credentials::new(KEYS.0, secret));
         let validity = Duration::from_secs(if send_delay.is_zero() { 60 } else { 1 });

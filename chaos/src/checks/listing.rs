@@ -1,16 +1,12 @@
 //! Checks listings key by key against the history of writes.
 //!
-//! Only definite errors are reported:
+//! Only definite errors are reported. A key must be listed if its PUT was acknowledged before the
+//! listing started, and no DELETE can have followed that PUT. A key must not be listed if its
+//! DELETE was acknowledged, and no PUT can have followed that DELETE. A listed version must have
+//! been stored under that key, and is an error if it was definitely replaced before the listing
+//! started.
 //!
-//! - A key must be listed if its PUT was acknowledged before the listing started, and no DELETE can
-//!   have followed that PUT.
-//! - A key must not be listed if its DELETE was acknowledged, and no PUT can have followed that
-//!   DELETE.
-//! - A listed version must have been stored under that key, and must not have been definitely
-//!   replaced before the
-//!   listing started.
-//!
-//! Concurrent operations, and those with an unknown outcome, allow either result.
+//! For operations that overlap the listing or have an unknown outcome, either result is accepted.
 
 use crate::checks::versions::{
     is_ineffective_removal, is_removed, latest_effect_time, may_be_removed,

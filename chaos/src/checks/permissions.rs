@@ -9,8 +9,8 @@ use crate::checks::Violation;
 use crate::load::history::{Action, Outcome, Record};
 use std::collections::BTreeMap;
 
-/// Reports each request of a test user (guest or visitor) that was wrongly allowed or wrongly
-/// denied.
+/// Returns a violation for each request that was wrongly allowed or wrongly denied to one of the
+/// test users (the guest of `load::permissions` or the visitor of `load::sharing`).
 pub fn check(history: &[Record]) -> Vec<Violation> {
     let mut records_by_bucket: BTreeMap<&str, (Vec<&Record>, Vec<&Record>)> = BTreeMap::new();
     for record in history {

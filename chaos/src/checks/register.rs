@@ -7,13 +7,13 @@
 //!
 //! An operation with an unknown outcome stays pending forever, and need never take effect. Two
 //! rules limit the number of states that such operations create. First, a state is dropped if
-//! another state reaches the same value with only a subset of its unknown-outcome operations.
-//! Second, unknown-outcome writes that no client can distinguish are applied in the order in which
-//! they started.
+//! another state reaches the same value by applying only a subset of the first state's
+//! unknown-outcome operations. Second, unknown-outcome writes that no client can tell apart are
+//! applied in the order in which they started.
 //!
 //! With versioning, a write hides the previous version. Permanently removing the newest version
-//! exposes an earlier one, which may be any remaining version that no other remaining version
-//! definitely superseded. A delete marker is a version that reads as absent.
+//! exposes an earlier one: any remaining version can become the newest, unless another remaining
+//! version was definitely written after it. A delete marker is a version that reads as absent.
 //!
 //! Object contents are not checked here. The clients verify the bytes that they read, and record a
 //! version as observed only if those bytes match content that was stored.
@@ -181,8 +181,8 @@ fn observed_value(record: &Record) -> Option<Value> {
     }
 }
 
-/// Maps all unobserved versions to one value, and all unobserved delete markers to another, since
-/// no client can distinguish them.
+/// Maps all unobserved versions to `Value(1)`, and all unobserved delete markers to `Value(0)`,
+/// since no client can tell them apart. This reduces the number of search states.
 fn merge_unobserved_versions(effect: Effect, observed_versions: &HashSet<Value>) -> Effect {
     match effect {
         Effect::Write {

@@ -27,8 +27,8 @@ const CATCH_UP_TIMEOUT_AND_MIN_ATTEMPTS: (Duration, u32) = (Duration::from_secs(
 #[derive(Clone, Debug, Default)]
 pub struct ElectionMonitor {
     leader_by_group_and_term: BTreeMap<(MetaGroupId, u64), u64>,
-    /// When all replicas were last voting, in µs. Reporting a violation also sets it to the current
-    /// time.
+    /// The last time at which all replicas were voting, in µs. It is also reset when a violation is
+    /// reported, so that each timeout is reported only once.
     last_all_voting_us: u64,
     pub violations: Vec<Violation>,
 }

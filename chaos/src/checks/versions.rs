@@ -37,8 +37,8 @@ pub fn may_be_removed(writes: &[&Record], version: Value, listing: &Record) -> b
     })
 }
 
-/// Whether the record is a removal that must be rejected, because the version is locked and the
-/// request cannot bypass the lock.
+/// Whether the record is a request to remove a version that must be rejected, because Object Lock
+/// protects the version and the request cannot bypass the lock.
 fn is_forbidden_removal(record: &Record) -> bool {
     let Action::RemoveVersion { version, bypass } = record.action else {
         return false;
@@ -47,8 +47,8 @@ fn is_forbidden_removal(record: &Record) -> bool {
     !version.is_marker() && lock_for_key(&record.key).is_some_and(lock_applies)
 }
 
-/// Whether the record is a removal request with an unknown outcome for a locked version. The lock
-/// must have rejected the request, so it is treated as having had no effect.
+/// Whether the record is a request, with an unknown outcome, to remove a locked version. Object
+/// Lock must have rejected the request, so it is treated as having had no effect.
 pub fn is_ineffective_removal(record: &Record) -> bool {
     is_forbidden_removal(record) && matches!(record.outcome, Outcome::Unknown(_))
 }
@@ -168,8 +168,9 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
     violations
 }
 
-/// Checks that a removal was accepted or rejected as the version's lock requires. Removing a
-/// version that was already removed may succeed, even if the version was locked.
+/// Checks that a removal was accepted or rejected as the version's Object Lock setting requires. If
+/// a permitted request may already have removed a locked version, another request to remove it may
+/// succeed.
 fn check_removal(record: &Record, writes: &[&Record]) -> Option<&'static str> {
     let version = record.action.removed_version()?;
     let is_permitted_removal = |write: &&&Record| {

@@ -12,7 +12,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 /// Number of bits flipped per fault. It is high because most data on a busy disk belongs to
-/// overwritten objects, so few flips hit data that is read again.
+/// overwritten objects, so only a few of the flips hit data that is still read.
 const FLIPS_PER_FAULT: usize = 1000;
 /// Maximum number of random offsets that are tried in search of non-zero bytes to corrupt.
 const PROBES_MAX: usize = 10_000;

@@ -72,8 +72,8 @@ enum UndoAction {
 /// Injects the planned faults, and returns when the last one has ended. Their start offsets are
 /// relative to the time of this call.
 ///
-/// Two in three faults planned for a metadata replica are redirected to a current leader. At most
-/// one replica is still faulty at a time, because the plan never overlaps two replica faults.
+/// Two in three faults planned for a metadata replica are redirected to a current leader. Even so,
+/// at most one replica is faulty at a time, because the plan never overlaps two replica faults.
 pub async fn inject_faults(
     cluster: &Cluster,
     metadata: &Metadata,
@@ -159,7 +159,8 @@ async fn can_wipe_replica(metadata: &Metadata) -> bool {
         .is_ok_and(|status| status.tolerated_failures() >= Some(1))
 }
 
-/// Waits until the health model reports that a node failure is tolerable. Returns false on timeout.
+/// Waits until the health report says that the cluster tolerates a node failure. Returns false on
+/// timeout.
 async fn wait_for_node_tolerance(metadata: &Metadata) -> bool {
     let deadline = Instant::now() + SMALL_CLUSTER_RECOVERY_TIMEOUT;
     while Instant::now() < deadline {
@@ -176,7 +177,8 @@ async fn wait_for_node_tolerance(metadata: &Metadata) -> bool {
     false
 }
 
-/// Whether every stripe can survive the largest number of node losses that a fault plan may cause.
+/// Whether every stripe stays readable after losing `NODES_DAMAGED_MAX` nodes, the most that can
+/// lose data in one fault plan.
 async fn all_stripes_survive_node_losses(metadata: &Metadata) -> bool {
     let rows_result = all_stripes(metadata).await;
     rows_result.is_ok_and(|rows| {
@@ -194,8 +196,8 @@ fn survives_node_losses(map: &ClusterMap, row: &StripeRow) -> bool {
     node_tolerance(nodes, row.shape()) >= Some(NODES_DAMAGED_MAX)
 }
 
-/// Returns the process name of the leader of a random metadata group. The leader is identified by
-/// its address, because a wiped replica gets a new id.
+/// Returns the process name of the leader of a random metadata group. The name is derived from the
+/// leader's address, not its replica id, because a wiped replica gets a new id.
 async fn random_leader_name(
     cluster: &Cluster,
     metadata: &Metadata,

@@ -15,8 +15,8 @@ use tokio::time::sleep;
 
 /// Maximum size of a forwarded chunk.
 const CHUNK_BYTES: usize = 64 << 10;
-/// Each chunk has a 1 in N chance of each kind of fault. This tuple holds N for a delay, a
-/// dropped connection, and a bit flip (in requests only).
+/// Each chunk has a 1 in N chance of each kind of fault. The three values are N for a delay, N for
+/// a dropped connection, and N for a bit flip (in requests only).
 const CHUNKS_PER_FAULT: (u32, u32, u32) = (40, 400, 200);
 /// A delayed chunk is held back for a random time in this range.
 const DELAY_RANGE_MS: std::ops::Range<u64> = 5..400;

@@ -3,7 +3,8 @@
 //!
 //! A client stores new objects throughout. Each host is killed in turn, and one is wiped as well.
 //! While a host is down, every acknowledged object must be readable and new PUTs must succeed. The
-//! next host is killed as soon as the health model reports that another node failure is tolerable.
+//! next host is killed as soon as the health report says that the cluster tolerates another node
+//! failure.
 
 mod machines;
 
@@ -98,7 +99,8 @@ async fn lose_hosts_and_grow(
     load: &Workload,
 ) -> Result<()> {
     load.check("three hosts").await?;
-    // The wiped host is not the last to be killed, so its rebuilt shards are read too.
+    // The wiped host is not the last to be killed, so the reads after the next kill depend on its
+    // rebuilt shards.
     for host in 1..=INITIAL_HOSTS {
         kill_and_check(machines, metadata, load, host).await?;
         if host == WIPED_HOST {
@@ -195,7 +197,7 @@ async fn retry<T>(timeout: Duration, attempt: impl AsyncFn() -> Result<T>) -> Re
 struct Workload {
     /// One client for each host's gateway, by host number.
     clients: BTreeMap<u32, S3>,
-    /// The host that was killed last. Its gateway is not used.
+    /// The most recently killed host. Clients do not use its gateway.
     last_killed_host: Cell<Option<u32>>,
     acknowledged_objects: RefCell<Vec<(String, Pattern)>>,
 }
@@ -231,7 +233,8 @@ impl Workload {
         bail!("the writer ran out of object numbers")
     }
 
-    /// Waits for further PUTs, and then reads every acknowledged object, without retries.
+    /// Waits until `PUTS_PER_PHASE` more PUTs have succeeded, and then reads every acknowledged
+    /// object, without retries.
     async fn check(&self, phase: &str) -> Result<()> {
         let target_count = self.acknowledged_objects.borrow().len() + PUTS_PER_PHASE;
         while self.acknowledged_objects.borrow().len() < target_count {

@@ -1,9 +1,9 @@
-//! A client whose large reads nodes write straight into its memory. It checks that it gets no wrong
-//! byte (I3), and that nothing writes to a buffer after the read has returned or was cancelled
-//! (I14).
+//! A client for direct reads, in which the nodes write the data straight into the client's memory.
+//! It checks that it never receives wrong data (invariant I3), and that nothing writes to a buffer
+//! after its read has returned or was cancelled (I14).
 //!
-//! After each read, the buffer is filled with a marker and set aside for seconds, which outlasts
-//! most pauses of a node. The marker must be intact when the buffer's turn comes again.
+//! After each read, the buffer is filled with `MARKER` and left unused for seconds, which is longer
+//! than most injected pauses of a node. The marker must still be intact when the buffer is reused.
 
 use crate::cluster::KEYS;
 use crate::violation::Violation;
@@ -28,26 +28,28 @@ const BUFFER_BYTES: usize = OBJECT_BYTES.next_multiple_of(4096);
 const BUFFER_COUNT: usize = 24;
 const MARKER: u8 = 0xa5;
 const PAUSE_RANGE_MS: std::ops::Range<u64> = 60..140;
-/// Delay after which one read in five is cancelled.
+/// One read in five is cancelled, after a random delay in this range.
 const CANCEL_RANGE_MS: std::ops::Range<u64> = 1..30;
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
-/// On a loaded machine, even healthy nodes can be late, and the gateway then sends the data.
+/// Number of reads that `prepare` tries until one is direct. On a loaded machine, even healthy
+/// nodes can respond late, and the gateway then sends the data itself.
 const FIRST_READ_ATTEMPTS: u64 = 6;
 
 pub struct DirectReader {
     client: Client,
     endpoint: String,
     random: StdRng,
-    /// Marked buffers, the one that was used longest ago first. They fill the client's pool, so a
-    /// cancelled read's memory is the only memory that can be leased afterwards.
+    /// Buffers filled with `MARKER`, least recently used first. They take up the client's whole
+    /// buffer pool, so after a cancelled read, the only memory that can be allocated is that read's
+    /// buffer.
     buffers: VecDeque<Buffer>,
     report: DirectReport,
 }
 
-/// What a [`DirectReader`] has seen.
+/// The counters and violations that a [`DirectReader`] has collected.
 #[derive(Default)]
 pub struct DirectReport {
-    /// Successful reads of which nodes delivered at least a part.
+    /// Number of successful reads in which the nodes delivered at least part of the data directly.
     pub direct_reads: usize,
     pub cancelled_reads: usize,
     pub violations: Vec<Violation>,
@@ -70,7 +72,8 @@ impl DirectReader {
         put_objects(&client, BUCKET, OBJECT_COUNT, OBJECT_BYTES).await?;
         for attempt in 0_u64.. {
             let (buffer, options) = (client.buffer(BUFFER_BYTES).await?, GetOptions::default());
-            // Alternate between the objects, because the gateway caches one that it sends twice.
+            // Rotate through the objects, because the gateway caches an object once it has sent it
+            // twice.
             let key = (attempt % OBJECT_COUNT).to_string();
             let (_, result) = client.get_object(BUCKET, &key, buffer, &options).await;
             let served = result?.served;

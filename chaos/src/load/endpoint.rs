@@ -37,7 +37,8 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    /// Connects to `address`, which is either `http://…` or a fabric endpoint.
+    /// Connects to `address`, which is either an `http://` URL or a native protocol endpoint (such
+    /// as RDMA).
     pub async fn open(
         name: String,
         address: &str,
@@ -215,7 +216,8 @@ impl Endpoint {
         }
     }
 
-    /// Reads the object or a range of it, and verifies the data against its version.
+    /// Reads the object or a range of it. The ETag identifies the `Value` that was read, and the
+    /// data must match that value's content.
     pub async fn get(&self, key: &str, range: Range) -> Outcome {
         let buffer = match self.client.buffer(OBJECT_BYTES_MAX as usize).await {
             Ok(buffer) => buffer,

@@ -1,4 +1,5 @@
-//! Workload for objects that a lifecycle rule expires after one (shortened) day.
+//! Workload for objects that a lifecycle rule expires after one day, which the simulator shortens
+//! to `DAY`.
 
 use crate::cluster;
 use crate::load::endpoint::BUCKET;
@@ -11,13 +12,13 @@ use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::ClusterCommand;
 use tokio::time::{sleep, timeout};
 
-/// Length of a lifecycle day in the clusters under test.
+/// Length of a lifecycle day in simulated clusters.
 pub const DAY: Duration = Duration::from_secs(1);
 pub const PREFIX: &str = "expiring/";
 /// Number of expiring keys.
 pub const KEY_COUNT: u32 = 6;
-/// Timeout of the `SetTime` command. If the command times out, the next midnight's command brings
-/// the cluster's time up to date.
+/// Timeout of the `SetTime` command. A lost command is harmless: another is sent after the next
+/// `DAY`.
 const SET_TIME_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns all expiring keys.
@@ -25,9 +26,9 @@ pub fn keys() -> impl Iterator<Item = String> {
     (0..KEY_COUNT).map(|number| format!("{PREFIX}{number}"))
 }
 
-/// Returns the keys to write today: even and odd keys on alternate days. Each key thus has a day
-/// without writes, during which its object becomes due to expire. At the following midnight, the
-/// expiration races with new writes.
+/// Returns the keys to write today: even-numbered and odd-numbered keys on alternate days. Each key
+/// thus has a day without writes, during which its object becomes due to expire. When that day
+/// ends, the expiration races with new writes.
 pub fn todays_keys() -> Vec<String> {
     let day = now_ms() / DAY.as_millis() as u64;
     keys().skip((day % 2) as usize).step_by(2).collect()
@@ -40,8 +41,8 @@ fn now_ms() -> u64 {
     u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Advances the cluster's time at each (shortened) midnight. The metadata leader advances that time
-/// only twice a minute, which is too seldom for days this short.
+/// Updates the time stored in the cluster's metadata at the start of each `DAY`. The metadata
+/// leader does so only twice a minute, which is too seldom for days this short.
 pub async fn advance_days(metadata: Metadata) {
     let day_ms = DAY.as_millis() as u64;
     loop {
@@ -64,16 +65,16 @@ pub async fn put_lifecycle_rule(address: &str) -> Result<()> {
     Ok(())
 }
 
-/// Returns the expirations that may have happened, as records with an unknown outcome. An object
-/// may expire no earlier than one day after it was stored, or at any time after it was stored if
-/// the gateways' clocks were wrong.
+/// Returns the expirations that may have happened, as history records with an unknown outcome. With
+/// correct gateway clocks, an object can expire no earlier than one `DAY` after it was stored. With
+/// skewed clocks, it can expire at any time after it was stored.
 pub fn possible_expirations(history: &[Record], are_clocks_correct: bool) -> Vec<Record> {
     let min_age = if are_clocks_correct {
         DAY
     } else {
         Duration::ZERO
     };
-    // The store's timestamps have millisecond resolution.
+    // Allow 1 ms of slack, because the store's timestamps have millisecond resolution.
     let min_age_us = u64::try_from(min_age.saturating_sub(Duration::from_millis(1)).as_micros())
         .unwrap_or(u64::MAX);
     let expiring_records = history

@@ -21,7 +21,8 @@ pub enum Condition {
     Is(Value),
 }
 
-/// The key prefixes to which a bucket policy can grant access for the visitor, a test user.
+/// The key prefixes (`0/` and `1/`) under which a bucket policy can grant access to the visitor,
+/// the test user of the bucket policy workload.
 pub const SHARED_PREFIXES: [u8; 2] = [0, 1];
 
 /// An operation that the visitor (a test user) may be granted in another user's bucket.
@@ -72,10 +73,11 @@ pub enum Action {
         /// Whether to bypass governance-mode retention.
         bypass: bool,
     },
-    /// A possible expiration of this version by a lifecycle rule. It applies only if the version is
-    /// still the current object. This is not a client request.
+    /// A possible expiration of this version by a lifecycle rule. It takes effect only if the
+    /// version is still current. No client sends it: it is added to the history for the checkers.
     Expire(Value),
-    /// Grant the guest (a test user) access to its bucket.
+    /// Enable the guest, the test user of the permission workload, so that it can access its own
+    /// bucket.
     Allow,
     /// Revoke the guest's access.
     Forbid,
@@ -180,18 +182,19 @@ pub enum Outcome {
     /// access was denied.
     #[serde(rename = "refused")]
     Rejected,
-    /// A read returned this version, with the correct bytes, or found no object.
+    /// A read returned this version with the correct bytes (`Some`), or found no object (`None`).
     #[serde(rename = "saw")]
     Observed(Option<Value>),
     /// A listing: keys with their versions.
     Listed(Vec<(String, Value)>),
     /// A version listing, in the order received.
     ListedVersions(Vec<ListedVersion>),
-    /// A read returned a version that was never stored under the key, or incorrect bytes.
+    /// The response violates correctness: for example, a read returned incorrect bytes or a version
+    /// that was never stored under the key, or a write returned the wrong ETag.
     Wrong(String),
     /// The operation certainly did not take effect.
     Failed(String),
-    /// The operation may or may not have taken effect, but not partially.
+    /// The operation took effect either completely or not at all, and the client cannot tell which.
     Unknown(String),
 }
 
@@ -215,7 +218,8 @@ pub struct Record {
     /// Name of the gateway and protocol used.
     #[serde(rename = "door")]
     pub endpoint: String,
-    /// The object key; empty for listings.
+    /// The object key; empty for listings. For permission actions it holds the guest's name, and
+    /// for bucket policy actions the bucket's name.
     pub key: String,
     pub action: Action,
     /// Time just before the request was sent, in µs.

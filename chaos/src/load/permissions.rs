@@ -222,8 +222,8 @@ impl Guest<'_> {
     }
 }
 
-/// Classifies the error of a guest's GET. A missing key counts as success, because it shows that the
-/// request was authorized.
+/// Classifies the error of a guest's read. A missing key counts as success, because it shows that
+/// the request was authorized.
 fn classify_error(error: &ClientError) -> Outcome {
     match error_code(error) {
         "NoSuchKey" | "BundleKeyNotFound" => Outcome::Done,

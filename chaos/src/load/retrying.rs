@@ -19,7 +19,7 @@ pub struct ClientStats {
     pub retry_count: u64,
     /// Longest latency of a request, including its retries.
     pub max_latency: Duration,
-    /// Requests that never succeeded, with the reasons.
+    /// One message for each request that still failed after `RETRY_TIMEOUT`.
     pub failures: Vec<String>,
 }
 

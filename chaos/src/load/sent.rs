@@ -14,7 +14,7 @@ pub struct VersionRegistry(Arc<Mutex<RegistryState>>);
 struct RegistryState {
     key_and_value_by_etag: HashMap<String, (String, Value)>,
     etag_by_value: HashMap<Value, String>,
-    /// Version ids by key, in the order in which they were recorded.
+    /// Each key's values with their S3 version ids, in the order in which the ids were recorded.
     version_ids_by_key: HashMap<String, Vec<(Value, String)>>,
 }
 
@@ -75,7 +75,8 @@ impl VersionRegistry {
             .and_then(|etag| parse_etag(etag))
     }
 
-    /// Finds the version of `key` with this ETag and size.
+    /// Returns the value that was written to `key` with this ETag and size, or a description of the
+    /// mismatch.
     pub fn find(&self, key: &str, etag: ETag, size: u64) -> Result<Value, String> {
         let state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match state.key_and_value_by_etag.get(&etag.to_string()) {

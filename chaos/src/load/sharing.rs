@@ -178,8 +178,8 @@ impl Admin<'_> {
         self.gateways.get(index).map_or("", String::as_str)
     }
 
-    /// Creates the visitor, who has no bucket or policy of its own. Returns whether that succeeded.
-    /// Idempotent.
+    /// Creates the visitor, a user with no bucket or policy of its own. Idempotent. Returns whether
+    /// the command succeeded.
     async fn add_visitor(&self) -> bool {
         let user = User {
             access_key: VISITOR_CREDENTIALS.0.to_owned(),
@@ -196,8 +196,9 @@ impl Admin<'_> {
         )
     }
 
-    /// Creates a bucket owned by root, with an object under each prefix. The objects are needed
-    /// because S3 denies a GET of a missing key to a user without list permission.
+    /// Creates a bucket owned by root, with an object under each prefix. The objects must exist:
+    /// for a missing key, S3 returns `AccessDenied` to a user without list permission, even if the
+    /// policy allows the GET.
     async fn create_bucket(&mut self, bucket_number: u32) -> bool {
         let Some(s3) = s3_client(self.random_gateway(), bucket_number, KEYS) else {
             return false;

@@ -63,7 +63,7 @@ impl Value {
         hex(&Md5::digest(self.pattern().to_bytes()))
     }
 
-    /// Returns the value of the `Content-MD5` header.
+    /// Returns the `Content-MD5` header for this value's content.
     pub fn content_md5(self) -> String {
         BASE64_STANDARD.encode(Md5::digest(self.pattern().to_bytes()))
     }

@@ -12,7 +12,7 @@ use tenfour_client::native::parse_etag;
 use tenfour_client::{Answer, ClientError, S3};
 
 const BUCKET: &str = "chaos-versions";
-/// Number of keys whose versions can be deleted.
+/// Number of keys without Object Lock, whose versions can therefore be deleted.
 pub const UNLOCKED_KEY_COUNT: u32 = 4;
 /// Keys whose versions are protected by Object Lock, one key for each kind of lock.
 pub const LOCKED_KEYS: [(&str, Lock); 3] = [
@@ -160,7 +160,8 @@ impl VersionedBucket {
         }
     }
 
-    /// Records the version id in a write's response, and returns the write's outcome.
+    /// Records the version id reported in a write's response. The outcome is `Wrong` if the id is
+    /// missing or conflicts with an earlier one.
     fn record_version(&self, key: &str, version: Value, response: &Answer) -> Outcome {
         match response
             .header(VERSION_ID_HEADER)
@@ -409,7 +410,7 @@ fn xml_text<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
     rest.split_once(&format!("</{name}>")).map(|(text, _)| text)
 }
 
-/// Returns all elements with this name.
+/// Returns the content of every element with this name.
 fn xml_elements<'a>(xml: &'a str, name: &str) -> Vec<&'a str> {
     let (start_tag, end_tag) = (format!("<{name}>"), format!("</{name}>"));
     xml.split(&start_tag)
@@ -443,8 +444,8 @@ fn classify_write_error(error: &ClientError, has_condition: bool) -> Outcome {
     }
 }
 
-/// Classifies a read error by its HTTP status. An empty error code is accepted, because HEAD
-/// responses have no body to carry one.
+/// Classifies a read error by its HTTP status. `version` is the requested version, if any. A 404
+/// need not have an error code, because HEAD responses have no body to carry one.
 fn classify_read_error(error: &ClientError, version: Option<Value>) -> Outcome {
     let status = match error {
         ClientError::Status { status, .. } => status.as_u16(),

@@ -27,8 +27,8 @@ const WRITE_ONCE_KEY_COUNT: u32 = 8;
 const SMALL_BYTES: u64 = 4 << 10;
 /// Maximum body size in the versioned bucket, where replaced versions keep using space.
 const VERSION_BYTES_MAX: u64 = 64 << 10;
-/// Operations by version id choose among this many of a key's most recent versions with known ids.
-/// Older versions are read only at the end of the run.
+/// An operation that needs a version id picks one of the key's newest versions whose ids are known,
+/// at most this many. Older versions are read only at the end of the run.
 const RECENT_VERSION_COUNT: usize = 12;
 /// Timeout of an operation. The outcome of a write that times out is unknown.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(30);
@@ -84,7 +84,7 @@ pub fn keys() -> Vec<String> {
 
 /// A workload client.
 pub struct Worker {
-    /// Client id, which is embedded in the values that it writes.
+    /// Client id, which is embedded in every value that this client writes.
     pub client_id: u16,
     pub endpoint: Endpoint,
     pub journal: Journal,
@@ -116,8 +116,8 @@ impl Worker {
         self
     }
 
-    /// Sends batches through another connection to the same gateway. Over HTTP, they would be sent
-    /// as single requests.
+    /// Sends batch requests through `endpoint`, a native protocol connection to the same gateway.
+    /// Over HTTP, the client would split each batch into single requests.
     pub fn with_batch_endpoint(mut self, endpoint: Endpoint) -> Self {
         self.batch_endpoint = endpoint;
         self
@@ -364,7 +364,8 @@ impl Worker {
         Value::new(self.client_id, self.sequence, object_bytes)
     }
 
-    /// Returns a random byte range within the object that this client last saw under `key`.
+    /// Returns a random byte range within the object that this client last saw under `key`. If it
+    /// has seen none, returns a range that fits any object.
     fn random_read_range(&mut self, key: &str) -> Range {
         let default_range = Range::From(0, Some(self.random.random_range(1..OBJECT_BYTES_MIN)));
         match self.last_seen_values.get(key) {

@@ -1,9 +1,10 @@
 //! `tenfour-chaos split`: splits a large metadata group in two under client load.
 //!
 //! The synthetic objects (module `objects`) are written directly to the tables of the stopped
-//! replicas (module `tables`). The cluster is then restarted under a load whose clients retry
-//! failed requests. The split is requested with `tenfour admin split-group`. The module `progress`
-//! monitors the split, and `verify` checks that every object is in one of the two groups.
+//! replicas (module `tables`). The cluster is then restarted and put under load by clients that
+//! retry failed requests. The split is requested with `tenfour admin split-group`. The module
+//! `progress` monitors the split, and `verify` checks that every object is in one of the two
+//! groups.
 
 mod objects;
 mod progress;
@@ -61,7 +62,7 @@ pub struct SplitArguments {
     /// Seed of the client workload.
     #[arg(long, value_name = "S", default_value_t = 1)]
     pub seed: u64,
-    /// Directory in which to create the temporary directory.
+    /// Parent of the temporary directory that holds the cluster's data.
     #[arg(long, value_name = "DIR")]
     pub data: Option<PathBuf>,
     /// Binary under test [default: `tenfour` in the same directory as this program].

@@ -1,5 +1,6 @@
 //! Synthetic objects for filling a metadata group. Each object is empty, but its metadata is padded
-//! to the size of a small object's, including that object's share of a stripe row.
+//! to take as much space as that of a small object, including the small object's share of a stripe
+//! table row.
 //!
 //! Objects are numbered, and their keys sort in the same order as the numbers. A number is skipped
 //! if its key belongs to another metadata group.
@@ -138,8 +139,8 @@ impl SyntheticObjects {
             checksums: Vec::new(),
             headers: Headers(vec![
                 header("content-type", "image/jpeg".to_owned()),
-                // This header pads the manifest by what a small object would add: one extent, plus
-                // a tenth of a stripe's metadata entry.
+                // This header pads the manifest by the space that a small object would need in
+                // addition: one extent, plus a tenth of a stripe table row.
                 header(
                     "x-amz-meta-origin",
                     format!("{hash:016x}{:016x}", hash.rotate_left(29) ^ !number),
@@ -166,8 +167,8 @@ impl SyntheticObjects {
         })
     }
 
-    /// Builds a watermark command. It lets the group discard the replies that it caches to
-    /// deduplicate retries, for the PUTs of all objects up to `number`.
+    /// Builds a watermark command. The group caches replies to deduplicate retries; this command
+    /// lets it discard those for the PUTs of all objects up to `number`.
     pub(super) fn watermark_command(&self, number: u64) -> Envelope<IndexCommand> {
         let watermark = Watermark {
             commands_below: FIRST_COMMAND_SEQUENCE + number + 1,

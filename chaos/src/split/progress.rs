@@ -19,7 +19,7 @@ use tenfour_types::MetaGroupId;
 use tokio::time::{Instant, sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// During the copy phase, the leader is killed when the first replica has finished copying, or
+/// During the copy phase, the leader is killed as soon as any replica has finished copying, or
 /// after this time, whichever comes first.
 const COPY_PHASE_KILL_DELAY: Duration = Duration::from_secs(30);
 

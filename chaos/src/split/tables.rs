@@ -13,7 +13,8 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 use tenfour_metadata::server::bench::IndexGroup;
 
-/// Commands per batch. The group discards its cached replies after each batch.
+/// PUT commands per batch. Each batch ends with a watermark command, so that the group discards the
+/// replies that it has cached for them.
 const BATCH_SIZE: usize = 4096;
 /// Disk space per object, summed over all replicas. Includes the copy that the split makes, and
 /// headroom for compaction.
@@ -21,8 +22,9 @@ const BYTES_PER_OBJECT: u64 = 1400;
 /// Disk space for everything other than the objects.
 const BASE_BYTES: u64 = 4 << 30;
 const PROGRESS_REPORT_COUNT: u64 = 10;
-/// Directory of the change log, which records the rows that each Raft log entry changed. The
-/// directory is removed after filling, so that the next backup is a full backup.
+/// Directory of the change log, which records the rows that each Raft log entry changed, for
+/// incremental backups. It is removed after the tables are filled, so that the next backup is a
+/// full backup.
 const CHANGE_LOG_DIR: &str = "changed";
 
 /// Returns the data directory of each replica.

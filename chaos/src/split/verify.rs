@@ -15,7 +15,7 @@ use tenfour_types::{MetaGroupId, key_slot};
 
 /// Number of evenly spaced objects that are checked with HEAD.
 const HEAD_SAMPLE_COUNT: u64 = 1000;
-/// Number of prefixes that are listed. Each prefix is a key without its last two digits, so it
+/// Number of prefixes to check with LIST. Each prefix is a key without its last two digits, so it
 /// covers 100 object numbers.
 const LIST_SAMPLE_COUNT: u64 = 50;
 const NUMBERS_PER_LIST: u64 = 100;

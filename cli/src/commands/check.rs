@@ -113,9 +113,9 @@ fn evaluate(health: &Health, required_tolerance: RequiredTolerance) -> Result<St
             problems.push("a metadata group is not responding".to_owned());
         }
         None => problems.push("a metadata group has no majority".to_owned()),
-        // All replicas are up, yet no replica failure is tolerated, so the cluster has fewer than
-        // three replicas (as on a single host). This passes if the check requires no tolerance of
-        // node failures.
+        // The cluster has fewer than three metadata replicas (as on a single host), since all are
+        // up and yet none may fail. Accept this unless the check requires tolerance of node
+        // failures.
         Some(0) if required_tolerance.nodes == 0 && health.has_all_replicas() => {}
         Some(0) => {
             problems

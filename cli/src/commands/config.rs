@@ -53,14 +53,14 @@ pub struct NewArguments {
     /// Capacity to use on each disk, such as 18TB [default: the size of its file system].
     #[arg(long, value_name = "SIZE")]
     capacity: Option<String>,
-    /// Number of metadata replicas, placed on the first hosts. Five replicas tolerate the loss of
-    /// two [default: 3, or 1 with fewer than three hosts].
+    /// Number of metadata replicas, placed on the first hosts in --hosts. Five replicas tolerate
+    /// the loss of two [default: 3, or 1 with fewer than three hosts].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=7))]
     replicas: Option<u32>,
-    /// Number of gateways, placed on the last hosts. By default every host runs one.
+    /// Number of gateways, placed on the last hosts in --hosts. By default every host runs one.
     #[arg(long, value_name = "N")]
     gateways: Option<u32>,
-    /// Print the files and the processes as JSON.
+    /// Print the paths of the created files, and the processes of each host, as JSON.
     #[arg(long)]
     json: bool,
 }
@@ -93,7 +93,7 @@ pub struct ShowArguments {
     /// The configuration file [default: the one in /etc/tenfour that the process reads].
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// The host to show, if the file covers all hosts. Defaults to this host.
+    /// The host whose options are shown, if the file is shared by all hosts. Defaults to this host.
     #[arg(long, value_name = "NAME", env = "TENFOUR_HOST")]
     host: Option<String>,
     /// Show the default values of all options instead of the effective values.
@@ -265,7 +265,8 @@ fn expand_name_patterns(patterns: &[String]) -> Result<Vec<String>> {
 }
 
 fn warn_if_low_fault_tolerance(disks_per_node: &[usize], replica_count: usize) {
-    // A file that describes no nodes needs no warning about fault tolerance.
+    // A configuration without nodes stores no data, so suppress the warning about node and disk
+    // failures.
     let tolerance = if disks_per_node.is_empty() {
         Tolerance::MAX
     } else {
@@ -279,7 +280,7 @@ fn warn_if_low_fault_tolerance(disks_per_node: &[usize], replica_count: usize) {
         .for_each(|warning| notice(warning));
 }
 
-/// A process that a file configures.
+/// Summary of one configured process, for the output of `tenfour config`.
 #[derive(Serialize)]
 struct Process {
     host: String,

@@ -1,4 +1,5 @@
-//! `tenfour import`: starts, watches, verifies and ends the import of a bucket.
+//! `tenfour import`: starts, monitors, verifies and finishes the import of a bucket from another
+//! object store.
 
 mod iam;
 mod start;
@@ -26,10 +27,12 @@ const WAIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Subcommands of `tenfour import`.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum ImportCommand {
-    /// Start copying a bucket. Clients can use it here as soon as this command returns.
+    /// Start copying a bucket. Clients can use the bucket in this cluster as soon as this command
+    /// returns.
     ///
-    /// Run it again to change the rate limits of a running import or, once the copy is done, to
-    /// retry failed keys and copy the source's new versions, tags and locks.
+    /// Run the command again to change the rate limits of a running import. Once the copy is done,
+    /// running it again retries failed keys and copies the source's new versions, tags and Object
+    /// Lock settings.
     Start(Box<StartArguments>),
     /// Show the progress of imports.
     Status {
@@ -59,21 +62,22 @@ pub enum ImportCommand {
         #[command(flatten)]
         master_keys: MasterKeyArguments,
     },
-    /// Detach the bucket from its source now. Copied objects stay; all others disappear from it.
+    /// Detach the bucket from its source now. Copied objects stay; objects that have not been
+    /// copied yet are no longer accessible through the bucket.
     ///
     /// The bucket keeps recording deletions, so that a later import does not restore deleted keys.
     Cancel {
         /// The bucket in this cluster.
         #[arg(long, value_parser = BucketName::new)]
         bucket: BucketName,
-        /// Discard the record of deletions, also of an import that is already cancelled.
+        /// Discard the record of deleted keys. Also works on an import that was cancelled earlier.
         #[arg(long)]
         forget_deletions: bool,
     },
     /// Import MinIO's users, groups, policies and service accounts, with their access keys; exit
     /// status 1 if any is skipped.
     ///
-    /// Nothing that exists is overwritten, so the command is safe to repeat.
+    /// Existing users, groups and policies are never overwritten, so the command is safe to repeat.
     Iam(iam::IamArguments),
 }
 
@@ -156,7 +160,7 @@ fn cancelled_note(name: &BucketName) -> String {
     )
 }
 
-/// Returns the buckets that keep the tombstones of a cancelled import.
+/// Returns the buckets whose import was cancelled and that still keep tombstones for deleted keys.
 fn cancelled_buckets(config: &Config) -> Vec<BucketName> {
     let buckets = config.buckets_with_document(TOMBSTONES_DOCUMENT);
     buckets

@@ -13,7 +13,8 @@ use tenfour_types::level::REMOTES_LEVEL;
 /// Subcommands of `tenfour remote`.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum RemoteCommand {
-    /// Add an S3 endpoint. Its credentials are checked, and stored encrypted.
+    /// Add an S3 endpoint. The credentials are verified with a request to the endpoint, and stored
+    /// encrypted.
     Add(Box<AddArguments>),
     /// List the remotes, and the buckets that use them.
     List,
@@ -32,10 +33,11 @@ pub struct AddArguments {
     /// URL of the endpoint, such as https://minio.example.com:9000.
     #[allow(rustdoc::bare_urls)]
     url: String,
-    /// Access key at the remote.
+    /// Access key for the remote endpoint.
     #[arg(long, value_name = "KEY")]
     access_key: String,
-    /// Secret key at the remote. Prefer the environment variable, which other users cannot see.
+    /// Secret key for the remote endpoint. Prefer the environment variable, since `ps` shows
+    /// command-line options to all users.
     #[arg(
         long,
         value_name = "SECRET",
@@ -46,11 +48,11 @@ pub struct AddArguments {
     /// Region for which requests are signed.
     #[arg(long, default_value = "us-east-1")]
     region: String,
-    /// Put the bucket in the host name instead of the path.
+    /// Use virtual-hosted-style URLs, with the bucket in the host name instead of the path.
     #[arg(long)]
     virtual_hosted: bool,
-    /// PEM certificates to trust for the remote, at this path on every gateway [default: the
-    /// system's].
+    /// File with the PEM certificates to trust for the remote. It must exist at this path on every
+    /// gateway [default: the system's certificates].
     #[arg(long, value_name = "FILE")]
     ca_file: Option<PathBuf>,
     /// Replace an existing remote, for example to rotate its credentials.
@@ -113,7 +115,7 @@ async fn add(session: &Session, arguments: AddArguments) -> Result<()> {
 
 async fn check_credentials(client: &RemoteClient) -> Result<(), RemoteError> {
     match client.request(Method::GET, "", "").send().await {
-        // The credentials are valid, but limited to some buckets.
+        // The credentials are valid, but may not list buckets. They may be limited to some buckets.
         Err(RemoteError::Status { code, .. }) if code == "AccessDenied" => Ok(()),
         result => result.map(drop),
     }

@@ -45,9 +45,9 @@ pub(crate) use {noteln, outln};
 
 /// How a command reaches the cluster.
 pub enum Access {
-    /// With the cluster key.
+    /// From the operator's process, with the cluster key.
     Direct(ClusterArguments),
-    /// From inside a gateway.
+    /// From inside a gateway, on behalf of an admin API caller.
     Gateway(Arc<CommandHost>, Caller),
 }
 
@@ -119,7 +119,8 @@ impl Session {
         (self.0.sink)(Event::Result(result));
     }
 
-    /// Ends a command's output, so that the session can run another command.
+    /// Ends a command's output and resets it, so that the session can run another command. If the
+    /// command succeeded without calling `set_result`, sends its text lines as the JSON result.
     pub fn finish(&self, has_succeeded: bool) {
         let OutputState {
             lines, has_result, ..
@@ -184,9 +185,9 @@ impl Session {
         self.0.metadata.get_or_try_init(open).await.cloned()
     }
 
-    /// Returns the master keys and key services. Inside a gateway, they are that gateway's.
-    /// Otherwise they come from this host's gateway configuration, and `master_key_file` overrides
-    /// the master keys.
+    /// Returns the master keys and the external key management services. Inside a gateway, these
+    /// are that gateway's own. Otherwise they come from this host's gateway configuration, and
+    /// `master_key_file` overrides the master keys.
     pub fn keys_config(&self, master_key_file: Option<&Path>) -> Result<KeysConfig> {
         let cluster = match &self.0.access {
             Access::Direct(cluster) => cluster,
@@ -249,7 +250,8 @@ impl Session {
         })
     }
 
-    /// Returns the request metrics of the gateway that runs the command, or of this host's gateways.
+    /// Returns request metrics by gateway name: those of the gateway that runs the command or,
+    /// outside a gateway, those of this host's gateways.
     pub async fn request_metrics(&self) -> BTreeMap<String, RequestMetrics> {
         match &self.0.access {
             Access::Gateway(host, _) => [(
@@ -267,8 +269,8 @@ impl Session {
         }
     }
 
-    /// Prompts the operator for a line of input. The admin API cannot prompt, so there it fails
-    /// with an error that tells the caller to pass `option`.
+    /// Prompts the operator for a line of input. Inside a gateway there is no terminal, so this
+    /// fails with an error that tells the caller to confirm by passing `option`.
     pub fn prompt(&self, question: &str, option: &str) -> Result<String> {
         if self.is_remote() {
             bail!("nothing was changed; to confirm, run the command again with {option}");

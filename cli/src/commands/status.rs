@@ -42,7 +42,7 @@ pub struct StatusArguments {
     /// passes if all of them are up, unless --check is also given with N > 0.
     #[arg(long, value_name = "N", conflicts_with_all = ["watch", "verbose"])]
     check_disks: Option<usize>,
-    /// Also show the gateways' internal counters, and the next free ids.
+    /// Also show the gateways' internal counters, and the next free node and disk ids.
     #[arg(short, long)]
     verbose: bool,
     /// Refresh every two seconds until interrupted, for example to watch a repair.
@@ -94,7 +94,7 @@ struct Report {
     overview: Overview,
     config: Arc<Config>,
     host_names: HostNames,
-    /// `None` if no gateway's counters socket can be reached from this host.
+    /// The gateways' counters. `None` if this host cannot reach the counters socket of any gateway.
     counters: Option<Counters>,
 }
 

@@ -1,4 +1,4 @@
-//! `tenfour up`: a whole cluster on this machine, supervised until Ctrl-C.
+//! `tenfour up`: runs a whole cluster on this machine, and supervises its processes until Ctrl-C.
 
 use anyhow::Result;
 use std::io::Write;
@@ -35,8 +35,9 @@ pub struct UpArguments {
     /// consecutive ports after this one.
     #[arg(long, value_name = "ADDRESS:PORT", num_args = 0..=1, default_missing_value = "127.0.0.1:9100", value_parser = parse_listen_address)]
     pub rdma: Option<SocketAddr>,
-    /// Let the nodes write large reads straight into the memory of RDMA clients. Each node then
-    /// listens for clients on a free port at its own address, and on a local socket.
+    /// Let the nodes write the data of large reads directly into the memory of RDMA clients,
+    /// bypassing the gateway. Each node then listens for clients on a free port at its own address,
+    /// and on a local socket.
     #[arg(long, requires = "rdma")]
     pub direct_reads: bool,
     /// Serve S3 over TLS with this PEM certificate, followed by its intermediate certificates.
@@ -61,15 +62,15 @@ pub struct UpArguments {
     /// Transport for shards.
     #[command(flatten)]
     pub fabric: FabricArguments,
-    /// ETag algorithm: `md5` or `fast`. `fast` needs no CPU time, but does not produce the MD5 that
-    /// some clients expect.
+    /// ETag algorithm: `md5` or `fast`. `fast` costs no extra CPU time, but its ETags are not the
+    /// MD5 of the data, which some clients expect.
     #[arg(long, value_name = "KIND", default_value = "md5", value_parser = ["md5", "fast"])]
     pub etag: String,
     /// Erasure encoder: auto, cpu, gpu, or the name of a CPU encoder.
     #[arg(long, value_name = "CODEC", default_value = "auto")]
     pub codec: String,
-    /// Size of each gateway's cache for frequently read object data; 0 disables it, and `auto` is
-    /// an eighth of the memory of the machine or cgroup. Memory is allocated as the cache fills
+    /// Size of each gateway's cache for frequently read object data. 0 disables the cache; `auto`
+    /// is an eighth of the machine's or cgroup's memory. Memory is allocated as the cache fills
     /// [default: `auto`, divided among the gateways].
     #[arg(long, value_name = "SIZE", value_parser = tenfour_daemon::config::parse_cache_size)]
     pub cache: Option<ByteSize>,
@@ -97,7 +98,7 @@ pub struct UpArguments {
     /// Interval between metadata backups, such as 10min; 0 disables them.
     #[arg(long, value_name = "TIME", default_value_t = Period::default())]
     pub metadata_backup_every: Period,
-    /// Length of a day in lifecycle rules, such as 10s for testing rules.
+    /// How long one day lasts in lifecycle rules. Set a short time, such as 10s, to test rules.
     #[arg(long, value_name = "TIME", default_value = "24h")]
     pub lifecycle_day: Period,
     /// Encrypt objects with SSE-S3 unless the request or the bucket specifies its own encryption.
@@ -115,7 +116,7 @@ pub struct UpArguments {
     /// docs/operations/events.md.
     #[arg(long, value_name = "FILE")]
     pub events: Option<PathBuf>,
-    /// File with `[[kms]]` sections that define key services for SSE-KMS; see
+    /// File with `[[kms]]` sections that define external key management services for SSE-KMS; see
     /// docs/operations/encryption.md.
     #[arg(long, value_name = "FILE")]
     pub kms: Option<PathBuf>,
@@ -225,7 +226,7 @@ impl UpArguments {
     }
 }
 
-/// Validates a domain. An empty string means none.
+/// Validates the value of `--domain`. An empty string means no domain.
 fn parse_optional_domain(text: &str) -> Result<String, tenfour_s3::DomainError> {
     if text.trim().is_empty() {
         Ok(String::new())

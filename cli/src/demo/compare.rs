@@ -21,7 +21,7 @@ pub struct CompareArguments {
     /// JSON file that lists the objects.
     #[arg(long)]
     pub list: PathBuf,
-    /// The cluster's timeout scale.
+    /// Factor by which all timeouts are multiplied; must match the cluster's.
     #[arg(long, default_value_t = TimeScale::default())]
     pub timeout_scale: TimeScale,
 }

@@ -1,5 +1,5 @@
-//! The demo's use of the native protocol: a batch of small objects, and one-sided reads of an open
-//! object.
+//! The demo step that uses tenfour's native protocol instead of HTTP. It reads a batch of small
+//! objects in one call, and reads ranges of a large object with one-sided reads.
 
 use super::compare::{Content, ObjectList, StoredObject};
 use anyhow::{Context, Result, ensure};
@@ -11,8 +11,9 @@ use tenfour_client::native::{Client, ClientConfig, GetItem, OpenOptions};
 const RANGE_BYTES: usize = 4096;
 const RANGE_COUNT: u64 = 1000;
 
-/// Reads generated objects over the gateway's shared-memory socket: ranges of the first through a
-/// handle, and the others as one batch. Verifies the data, and returns a summary.
+/// Reads generated objects over the gateway's shared-memory socket. Reads ranges of the first,
+/// large object through an object handle, and all other objects as one batch. Verifies the data,
+/// and returns a summary.
 pub(super) async fn run(
     socket: &Path,
     object_list: &ObjectList,

@@ -109,10 +109,11 @@ fn data_survives_restart() {
     );
     let replica_dir = cluster.dir.join("meta-1");
     cluster.stop();
-    // Earlier versions created the replica directory with these permissions. The restart must
-    // tighten them.
+    // Earlier versions created the replica directory with mode 0755. The restart must make it
+    // private.
     std::fs::set_permissions(&replica_dir, Permissions::from_mode(0o755)).expect("set permissions");
-    // Start with a stale secret key in the environment, as after a rotation.
+    // Start with an outdated secret key in the environment, as would happen after `admin user
+    // rotate-secret`.
     let stale_env = [
         ("TENFOUR_ACCESS_KEY", &*credentials.access_key),
         ("TENFOUR_SECRET_KEY", "an-older-secret"),
@@ -360,8 +361,8 @@ fn client_trusting_the_certificate_is_served_over_tls() {
         std::fs::read(temp_dir.path().join("back")).expect("failed to read the downloaded file")
             == Pattern::new(1, 20 << 20).to_bytes()
     );
-    // Also check with obstore. It uses rustls, which would reject the certificate if it were marked
-    // as a CA certificate.
+    // Also read the object with the Python library obstore. It uses rustls, which rejects a server
+    // certificate that is marked as a CA certificate.
     let obstore_script = "import obstore, sys; from obstore.store import S3Store; from pathlib import Path; \
          options = {'root_certificate': Path('cert.pem').read_bytes()}; store = S3Store('work', \
          endpoint=sys.argv[1], region='us-east-1', client_options=options); assert \
@@ -627,8 +628,8 @@ fn exporter_reports_cluster_state() {
         metric_value("tenfour_gateway_puts_total{gateway=\"gateway-1\"}"),
         Some(1.0)
     );
-    // This node holds four of the first stripe's twelve 1 MiB shards, and reports them with its
-    // next heartbeat.
+    // Node 1 holds four of the first stripe's twelve 1 MiB shards. The metric includes them only
+    // after the node's next heartbeat.
     let started_at = Instant::now();
     while metric_value("tenfour_target_used_bytes{node=\"1\",target=\"1\"}")
         < Some(f64::from(4 << 20))
@@ -841,7 +842,8 @@ fn users_own_their_buckets() {
                 .await
                 .expect("the user should still own the bucket");
         }
-        // Root's new secret is saved even if standard output is closed.
+        // Root's new secret must be saved to the credentials file even if standard output is
+        // closed.
         let (reader, writer) = std::io::pipe().expect("a pipe");
         drop(reader);
         let exit_status = Command::new(tenfour_binary())

@@ -11,7 +11,7 @@ use tempfile::TempDir;
 use tenfour_client::{ClientError, S3};
 use tenfour_daemon::config::{self, Credentials};
 
-/// How long a cluster may take to start or to stop.
+/// How long the helpers wait for a cluster to stop, or for a retried operation to succeed.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Allows only one cluster at a time: a cluster has 18 processes, and test machines are small.
 static CLUSTER_LOCK: Mutex<()> = Mutex::new(());
@@ -59,7 +59,8 @@ impl TestCluster {
             .unwrap_or_else(|startup_log| panic!("the cluster did not start: {startup_log}"))
     }
 
-    /// Starts a cluster with extra environment variables, which its processes inherit.
+    /// Like `start`, with extra environment variables that the cluster's processes inherit. If the
+    /// cluster does not start, returns the standard error of `tenfour up` as the error.
     pub fn try_start(
         test_dir: &TestDirectory,
         gateway_count: u16,
@@ -145,8 +146,8 @@ impl TestCluster {
             .collect()
     }
 
-    /// Returns the pid of the process whose directory is called `name`, or an empty list if that
-    /// process is not running.
+    /// Returns the pid of the process whose directory is called `name`, such as `meta-1`, as a list
+    /// of one. The list is empty if that process is not running.
     pub fn pids_by_name(&self, name: &str) -> Vec<u32> {
         let dir = self.dir.join(name);
         let role = name.split('-').next().unwrap_or_default();

@@ -1,4 +1,5 @@
-//! Tests how the transport is chosen, and how it is reported to operators and clients.
+//! Tests how the transport (`--fabric`) between gateway and nodes is chosen, and how it is reported
+//! to operators and clients.
 
 use crate::common::{TestCluster, TestDirectory, block_on, python_tool, tenfour_binary};
 use std::process::Command;
@@ -100,7 +101,8 @@ fn unavailable_fabric_is_reported_before_startup() {
     );
 }
 
-/// The script captures traffic in a separate network namespace, which requires root.
+/// The script `plain_text.py` captures network traffic in its own network namespace, so this test
+/// requires root.
 #[test]
 fn plaintext_is_absent_from_network_disks_logs_and_memory() {
     let Some(python) = python_tool("python") else {

@@ -14,7 +14,7 @@ use tenfour_types::Shape;
 /// The object spans two stripes, so that a crash can occur between them.
 const OBJECT_BYTES: u64 = 11 << 20;
 
-/// An extra gateway that crashes at a given failpoint.
+/// An extra gateway process that crashes when it reaches a given failpoint.
 struct CrashingGateway {
     child: Child,
     endpoint: String,
@@ -63,7 +63,8 @@ impl CrashingGateway {
         }
     }
 
-    /// Waits for the gateway to exit. Returns `false` if it had to be killed.
+    /// Waits up to 10 s for the gateway to exit by itself. Returns `false` if it did not, and had
+    /// to be killed.
     fn wait_for_exit(mut self) -> bool {
         let started_at = Instant::now();
         while started_at.elapsed() < Duration::from_secs(10) {
@@ -118,7 +119,7 @@ fn duplicate_gateway_name_is_reported() {
                 "{}",
                 cluster.log("gateway-1")
             );
-            // Either request may fail, because the two gateways conflict.
+            // Any of these requests may fail, because the two gateways share a name.
             let _ = client.create_bucket().await;
             let _ = (
                 client.put("key", Pattern::new(1, 10)).await,
@@ -128,7 +129,8 @@ fn duplicate_gateway_name_is_reported() {
     });
 }
 
-/// Returns each failpoint, with the object version expected after a crash there.
+/// Returns each failpoint, with the content that the object must have after a crash there. `NAME:N`
+/// crashes the Nth time that the failpoint is reached.
 fn crash_points() -> Vec<(String, ExpectedVersion)> {
     let pre_commit_points = failpoints::NAMES
         .iter()
@@ -243,7 +245,8 @@ fn put_is_atomic_at_every_gateway_crash_point() {
     );
 }
 
-/// Reads the key once, and returns whether it has the new version. Fails if it has neither version.
+/// Reads the key once, and returns whether it has `new_content`. Fails if it has neither the old
+/// nor the new content. `old_content` is `None` if the key did not exist before.
 async fn has_new_version(
     client: &S3,
     key: &str,
@@ -271,7 +274,8 @@ async fn has_new_version(
     }
 }
 
-/// Uses strace to check that each node with a shard flushes between the request and the response.
+/// Uses strace to check that every node that stores a shard calls `fdatasync` after the PUT is sent
+/// and before it is acknowledged.
 #[test]
 fn flushes_of_all_shards_precede_the_response() {
     if Command::new("strace").arg("-V").output().is_err() {
@@ -317,7 +321,7 @@ fn flushes_of_all_shards_precede_the_response() {
         strace.wait().expect("strace");
         let trace = std::fs::read_to_string(&log_path).expect("failed to read the strace log");
         let flushed_count = count_flushed_nodes(&trace, &node_pids, started_at, responded_at);
-        // More nodes may flush than hold a shard, because of background work.
+        // Background work may make nodes flush that hold no shard of this object.
         assert!(
             flushed_count >= shard_count,
             "PUT of {bytes} bytes: expected {shard_count} nodes to flush between {started_at} and {responded_at}:\n{trace}"

@@ -154,7 +154,7 @@ fn full_cluster_of_unequal_disks_survives_any_two_node_losses() {
         "free space that is confined to the three large disks must not count as usable: {status:#}"
     );
 
-    // Most cases stop nodes with large disks (12 to 14), since these hold the most shards.
+    // Most cases pause nodes with large disks (12 to 14), since those hold the most shards.
     for stopped_nodes in [&[13][..], &[2], &[12, 14], &[6, 13]] {
         let pids = cluster.node_pids(stopped_nodes);
         assert_eq!(pids.len(), stopped_nodes.len());
@@ -174,8 +174,8 @@ fn full_cluster_of_unequal_disks_survives_any_two_node_losses() {
     assert_all_outputs_report_unreadable(&cluster, &[12, 13, 14]);
 }
 
-/// Stops enough nodes to make some objects unreadable, and checks that the metrics, `status
-/// --check` and `status --json` all report the outage.
+/// Pauses `stopped_nodes` with SIGSTOP, which must make some objects unreadable. Checks that the
+/// metrics, `status --check` and `status --json` all report the outage.
 fn assert_all_outputs_report_unreadable(cluster: &TestCluster, stopped_nodes: &[u32]) {
     let (_exporter, address) = cluster.start_exporter();
     let pids = cluster.node_pids(stopped_nodes);

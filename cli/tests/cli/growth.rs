@@ -65,8 +65,8 @@ fn wait_until_settled(cluster: &TestCluster) -> serde_json::Value {
         let rebalancing = &status["rebalancing"];
         let is_settled = rebalancing["slots_moving"] == 0 && rebalancing["slots_waiting"] == 0;
         if is_settled && status["stripes_below_full_width"] == 0 {
-            // A node samples its counters before it sends a heartbeat, so the next heartbeat may
-            // carry old values. Wait for two heartbeats.
+            // A node samples its counters some time before it sends a heartbeat, so the next
+            // heartbeat may still carry old values. Wait for two heartbeats.
             status_after_next_heartbeats(cluster);
             return status_after_next_heartbeats(cluster);
         }
@@ -206,7 +206,7 @@ fn objects_survive_node_add_drain_and_replace_under_load() {
             .expect_err("draining down to 13 nodes should be rejected");
         assert!(error_text.contains("survive the loss of"), "{error_text}");
 
-        // Take a new baseline, without the removed node's counters.
+        // Take a new baseline, since the total no longer includes the removed node's counters.
         let baseline_bytes = moved_bytes(&status(&cluster));
         let started_at = Instant::now();
         run_admin_node(&cluster, &["replace", "3", "--wait"]);
@@ -328,8 +328,8 @@ fn metadata_replica_moves_to_another_machine() {
     };
     assert!(output.contains("has replaced 1 as a voter"), "{output}");
 
-    // The old replica is no longer a member, so the cluster survives losing it and one more
-    // replica.
+    // Replica 1 is no longer a member, so the cluster must survive losing it and, below, one of the
+    // three current members.
     send_signal(&cluster.pids_by_name("meta-1"), "-STOP");
     let started_at = Instant::now();
     loop {

@@ -1,5 +1,6 @@
-//! Tests open objects against real processes: a paused, a killed and an old gateway, `status` and
-//! metrics.
+//! Tests object handles (open objects) against real processes: with a paused gateway, a killed
+//! gateway, and a gateway of an earlier release. Also tests how `status` and the metrics report
+//! handles.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use crate::common::{
@@ -56,7 +57,8 @@ async fn assert_reads(handle: &ObjectHandle) {
     assert_eq!(handle.validation_failures(), 0);
 }
 
-/// Checks that handles fall back to conditional GETs if the first gateway predates them.
+/// Checks that object handles fall back to conditional GETs if the first gateway runs a release
+/// that does not support handles.
 pub async fn assert_fallback_on_old_gateway(cluster: &TestCluster) {
     let client = store_and_connect(cluster, Provider::Shm).await;
     let options = OpenOptions {
@@ -84,7 +86,7 @@ pub async fn assert_fallback_on_old_gateway(cluster: &TestCluster) {
 fn assert_metrics_of_one_handle(cluster: &TestCluster) {
     let (_exporter, address) = cluster.start_exporter();
     let page = http_get(&address, "/metrics");
-    // A copy has 12 bytes of checksums for each KiB.
+    // The gateway's in-memory copy of a loaded object adds 12 bytes of checksums to each KiB.
     let loaded_bytes = OBJECT_BYTES + OBJECT_BYTES / 1024 * 12;
     for (name, expected) in [
         ("open_handles", 1),

@@ -102,7 +102,8 @@ fn data_survives_four_node_failures_after_wiped_node_is_repaired() {
             && status["worst_stripe_survives"] == 3
             || status["repair"]["shards_rebuilt"].as_u64() > Some(0)
     });
-    // Also wait for the count of rebuilt shards, which nodes report only with their next heartbeat.
+    // Also wait until the count of rebuilt shards is above zero. Nodes report it only with their
+    // next heartbeat.
     let status_after = wait_until(&cluster, "repair has finished", |status| {
         is_fully_redundant(status) && status["repair"]["shards_rebuilt"].as_u64() > Some(0)
     });
@@ -118,7 +119,8 @@ fn data_survives_four_node_failures_after_wiped_node_is_repaired() {
         String::from_utf8_lossy(&verify_output.stderr)
     );
 
-    // With four more nodes stopped, only ten shards are left, so reads need the rebuilt ones.
+    // With four other nodes paused, only ten shards of each stripe are reachable, so reads need the
+    // shards that were rebuilt on node 5.
     let stopped_pids: Vec<u32> = cluster.node_pids(&[1, 2, 3, 4]);
     assert_eq!(stopped_pids.len(), 4);
     send_signal(&stopped_pids, "-STOP");
@@ -394,7 +396,7 @@ fn node_is_up_while_slow_disk_is_still_opening() {
     send_signal(&[node.0.id()], "-TERM");
     assert!(node.0.wait().expect("the node should exit").success());
 
-    // Delay any open of the second disk's segment by half an hour.
+    // Delay every open of the second disk's first segment file by half an hour.
     let mut strace_command = Command::new("strace");
     strace_command
         .args(["-f", "-q", "-o", "/dev/null", "-P"])
@@ -484,7 +486,7 @@ fn wiped_replica_rejoins_so_metadata_survives_another_replica_failure() {
         "every metadata group has three voters",
         has_all_voters,
     );
-    // Stop an intact replica, so that a majority requires the rejoined replica.
+    // Pause a replica that was not wiped, so that a majority requires the rejoined replica.
     let stopped_pids = cluster.pids_by_name("meta-3");
     send_signal(&stopped_pids, "-STOP");
     block_on(async {
@@ -526,8 +528,8 @@ fn corrupt_segments(dir: &Path) -> usize {
     flip_count
 }
 
-/// Before feature level `VERIFY_AT_READER_LEVEL`, the node verifies the data that it serves. From
-/// that level on, the gateway verifies it. This test covers both levels.
+/// Below feature level `VERIFY_AT_READER_LEVEL`, the node verifies the checksums of the data that
+/// it serves. From that level on, the gateway verifies them. This test covers both cases.
 #[test]
 fn bit_rot_is_repaired_on_read_whether_node_or_gateway_verifies() {
     for feature_level in [VERIFY_AT_READER_LEVEL.0 - 1, Level::NEWEST.0] {
@@ -629,8 +631,8 @@ fn scrub_finds_and_repairs_bit_rot_on_four_nodes() {
         .next()
         .and_then(|word| word.parse().ok())
         .expect("a number");
-    // Repair may rebuild more shards than the scrub found, because it also detects damage in the
-    // shards that it reads from other nodes.
+    // Repair may rebuild more shards than the scrub reported, because repair also detects damage in
+    // the surviving shards that it reads from other nodes.
     let rebuilt_count = rebuilt_shard_count(&status) - initial_rebuilt_count;
     assert!(
         (21..=4 * stripe_count).contains(&rebuilt_count),

@@ -14,14 +14,15 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use tenfour_client::{Pattern, S3};
 
-/// Long enough for a slow machine.
+/// Timeout for each wait; long enough for a slow machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// Shell script that bind-mounts its first two arguments over `/etc/hosts` and
 /// `/etc/nsswitch.conf`, and then executes the remaining arguments.
 const NAMESPACE_SCRIPT: &str = "mount --bind \"$0\" /etc/hosts && mount --bind \"$1\" /etc/nsswitch.conf && shift && exec \
      \"$@\"";
 
-/// The cluster's files, and the ports of its processes.
+/// The files of a cluster whose processes use a private hosts file, and the first of the processes'
+/// three consecutive ports (metadata replica, node, gateway).
 struct HostFiles {
     dir: TestDirectory,
     first_port: u16,
@@ -33,7 +34,8 @@ impl HostFiles {
     }
 
     fn write(&self, name: &str, text: &str) {
-        // Overwrite in place, because the file is bind-mounted.
+        // Overwrite the file in place. A bind mount would keep showing the old file if it were
+        // replaced by a rename.
         std::fs::write(self.path(name), text).expect("failed to write the file");
     }
 
@@ -60,7 +62,7 @@ impl HostFiles {
         command
     }
 
-    /// Starts the process with this role.
+    /// Starts the cluster's `meta`, `node` or `gateway` process.
     fn start(&self, role: &str) -> ChildGuard {
         let log =
             File::create(self.path(&format!("{role}.log"))).expect("failed to create the log file");

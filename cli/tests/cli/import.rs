@@ -1,5 +1,6 @@
-//! Imports from a real MinIO, while clients work and processes die, and from tenfour itself.
-//! `import_clients.py` plays the clients, and keeps a model of what each bucket must contain.
+//! Tests bucket imports from a real MinIO, under client load and with processes being killed, and
+//! from tenfour itself. `import_clients.py` simulates the clients, and keeps a model of what each
+//! bucket must contain.
 
 use crate::common::{
     ChildGuard, TestCluster, TestDirectory, block_on, first_free_port, python_tool, send_signal,
@@ -24,7 +25,8 @@ struct Sites {
     python: PathBuf,
 }
 
-/// Runs `tenfour` with the words of `line`. `secret_key` is for `remote add`.
+/// Runs `tenfour`, splitting `line` at spaces into arguments. `secret_key` is the remote's secret
+/// key, used by `remote add`.
 fn run_tenfour(cluster: &TestCluster, secret_key: &str, line: &str) -> Output {
     Command::new(tenfour_binary())
         .args(line.split(' '))
@@ -92,7 +94,9 @@ impl Sites {
         ));
     }
 
-    /// A handle pins a stored version, so opening one waits for the copy.
+    /// Reads an object that has not been copied yet through an object handle. A handle pins a
+    /// version that is stored in this cluster, so opening it waits until the object has been
+    /// copied.
     async fn read_through_a_handle(&self) {
         let gateway: GatewayFile =
             config::read(&self.cluster.dir.join("gateway-1/config.toml")).expect("a configuration");
@@ -124,7 +128,7 @@ impl Sites {
         });
     }
 
-    /// Repeats a command until its result satisfies `is_reached`.
+    /// Repeats the `tenfour` command `line` until its JSON output satisfies `is_reached`.
     fn wait_until(&self, line: &str, is_reached: impl Fn(&Value) -> bool) {
         let started_at = Instant::now();
         loop {
@@ -167,7 +171,8 @@ fn minio_is_imported_while_clients_work_and_gateways_are_killed() {
         Minio::ACCESS_KEY
     ));
 
-    // At this rate nothing arrives, so everything is read through.
+    // At 1 byte per second, the background copy makes no progress, so every client read must be
+    // served from the source.
     for bucket in BUCKETS {
         let result = sites.tenfour(&start(bucket, "--bandwidth 1 --concurrency 1"));
         assert!(
@@ -206,9 +211,9 @@ fn minio_is_imported_while_clients_work_and_gateways_are_killed() {
         sites.tenfour(&start(bucket, "--bandwidth 2MiB --concurrency 4"));
     }
     let mut clients = sites.start_clients("work");
-    // Group 1 also stores the progress.
+    // Split metadata group 1 during the import. That group also stores the import's progress.
     sites.tenfour("admin split-group 1 --yes");
-    // `tenfour up` starts them again.
+    // Kill gateways during the import. `tenfour up` restarts them.
     for name in ["gateway-1", "gateway-2", "gateway-1"] {
         std::thread::sleep(Duration::from_secs(3));
         send_signal(&sites.cluster.pids_by_name(name), "-KILL");
@@ -217,7 +222,7 @@ fn minio_is_imported_while_clients_work_and_gateways_are_killed() {
     sites.wait_until("status", |status| {
         status["metadata_split"]["current"].is_null()
     });
-    // `wait` closes the standard input, which ends the phase.
+    // `wait` closes the script's standard input, which tells it to end the `work` phase.
     assert!(clients.0.wait().expect("an exit status").success());
 
     sites
@@ -246,7 +251,8 @@ fn minio_is_imported_while_clients_work_and_gateways_are_killed() {
     sites.run_clients("compare");
 }
 
-/// The cluster is its own remote, so that one cluster can play both ends of a cycle.
+/// The cluster is configured as its own remote, so that a single cluster suffices to test import
+/// cycles.
 #[test]
 fn import_over_tls_rejects_cycles_and_can_forget_deletions() {
     let test_dir = TestDirectory::new();

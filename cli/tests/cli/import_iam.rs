@@ -8,14 +8,16 @@ use std::process::Command;
 use tenfour_ops::dates::iso_date;
 use tenfour_report::units::now_ms;
 
-/// The secret key of all users and service accounts: the shortest that MinIO accepts.
+/// The secret key of all test users and service accounts. It has the minimum length that MinIO
+/// accepts.
 const SECRET_KEY: &str = "a b+c/d=";
 
 fn statement(effect: &str, actions: &[&str], resource: &str) -> Value {
     json!({ "Effect": effect, "Action": actions, "Resource": [format!("arn:aws:s3:::{resource}")] })
 }
 
-/// Runs `mc admin` with the words of `line`. `SECRET` stands for the secret key.
+/// Runs `mc admin`, splitting `line` at spaces into arguments. The argument `SECRET` is replaced
+/// with `SECRET_KEY`, which contains a space.
 fn run_mc_admin(minio: &Minio, line: &str) {
     let words = line
         .split(' ')
@@ -61,7 +63,7 @@ fn create_policies(minio: &Minio) {
     }
 }
 
-/// Returns the access keys.
+/// Creates the test's users, groups and service accounts in MinIO. Returns all their access keys.
 fn create_identities(minio: &Minio) -> Vec<&'static str> {
     let users = [
         ("alice", ""),
@@ -77,7 +79,7 @@ fn create_identities(minio: &Minio) -> Vec<&'static str> {
         ("suspended", "readwrite"),
         ("nobody", ""),
     ];
-    // MinIO accepts an expiry date within a year.
+    // MinIO accepts only expiry dates that are less than a year away.
     let next_week = iso_date(now_ms() + 7 * 86_400_000);
     let expiring_account = format!("alice --expiry {}", &next_week[..10]);
     let accounts = [
@@ -120,7 +122,7 @@ fn create_identities(minio: &Minio) -> Vec<&'static str> {
     user_keys.chain(accounts.map(|(key, _)| key)).collect()
 }
 
-/// Returns whether the import succeeded, and its report.
+/// Runs `tenfour import iam`. Returns whether it succeeded, and its JSON report.
 fn import(cluster: &TestCluster, export: &Path, options: &[&str]) -> (bool, Value) {
     let output = Command::new(tenfour_binary())
         .args(["import", "iam", "--json", "--data"])
@@ -152,7 +154,8 @@ fn imported_keys_have_the_rights_that_they_had_in_minio() {
     assert_eq!(first_run["items"], dry_run["items"]);
     assert_eq!(first_run["unchanged"], 0);
 
-    // MinIO orders the lists of each export differently.
+    // Export again. MinIO orders list entries differently in each export, and the import must still
+    // report them as unchanged.
     std::fs::remove_file(&export).expect("failed to remove the export");
     run_mc_admin(&minio, "cluster iam export minio");
     let (succeeded, second_run) = import(&cluster, &export, &["--root-user", Minio::ACCESS_KEY]);

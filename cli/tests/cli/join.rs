@@ -1,6 +1,6 @@
-//! Destroys the metadata replicas one after another, in a cluster where each host has its own
-//! configuration files. A single `tenfour join` command replaces each replica with a machine at a
-//! new address, without any file being edited.
+//! Tests `tenfour join` in a cluster where each host has its own configuration files. The metadata
+//! replicas are destroyed one after another. A single `tenfour join` command must replace each with
+//! a machine at a new address, without any file being edited.
 
 use crate::common::{ChildGuard, TestDirectory, block_on, eventually, send_signal, tenfour_binary};
 use std::collections::BTreeSet;
@@ -13,7 +13,7 @@ use tenfour_daemon::config::{read_cluster_section, read_table};
 use tenfour_daemon::connect::connect;
 use tenfour_types::MetaGroupId;
 
-/// Long enough for a slow machine.
+/// Timeout for each wait; long enough for a slow machine.
 const TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The shared configuration. The placeholder `ETC` is replaced with each host's configuration
@@ -165,7 +165,8 @@ impl Hosts {
         );
     }
 
-    /// Waits until the host `store` has saved exactly these replica addresses.
+    /// Waits until the host `store` has cached exactly the replica addresses
+    /// `127.78.0.{last_octet}` in its `metadata-replicas` file.
     fn wait_for_cached_replicas(&self, last_octets: &[u32]) {
         let cache_file = self.config_dir("store").join("metadata-replicas");
         let expected_addresses: BTreeSet<String> = last_octets
@@ -341,8 +342,8 @@ fn all_replicas_are_replaced_without_editing_files() {
         "the configuration file should be unchanged"
     );
 
-    // Restart the gateway and the node. They must find the replicas, although none is left at the
-    // addresses in their configuration file.
+    // Restart the gateway and the node. They must find the replicas, although no replica remains at
+    // any address in their configuration file.
     for (process, role) in [(&mut gateway, "gateway"), (&mut node, "node")] {
         send_signal(&[process.0.id()], "-TERM");
         assert!(

@@ -124,7 +124,8 @@ fn only_journal_output_has_priority_prefix() {
         stderr.starts_with("<3>tenfour: failed to read /no/such/file"),
         "{stderr}"
     );
-    // Simulate a child process that inherits the variable but has a different standard error.
+    // Simulate a child process that inherits `JOURNAL_STREAM`, but whose standard error is not the
+    // journal.
     let stderr = stderr_with_journal(
         &log_path,
         &format!("{}:{}", log_metadata.dev(), log_metadata.ino() + 1),

@@ -17,7 +17,7 @@ use tenfour_client::Pattern;
 use tenfour_daemon::config::{self, GatewayFile, TracingSection};
 use tenfour_daemon::log::LogFormat;
 
-/// Long enough for a slow machine.
+/// Timeout for each wait; long enough for a slow machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
@@ -150,7 +150,8 @@ fn start_mock_collector() -> (String, mpsc::Receiver<String>) {
     (url, body_receiver)
 }
 
-/// Returns the metrics that the dashboards and alerts query.
+/// Returns the names of the metrics that the Grafana dashboards and Prometheus alerts in `deploy/`
+/// query.
 fn referenced_metrics() -> BTreeSet<String> {
     let deploy_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy");
     let dashboards = std::fs::read_dir(deploy_dir.join("grafana"))
@@ -258,7 +259,7 @@ fn gateway_exports_dashboard_metrics_traces_and_json_logs() {
         assert!(client.get_bytes("none", None).await.is_err());
     });
 
-    // One PUT stores 14 shards, and each span names its disk.
+    // One PUT stores 14 shards. Each has a `store shard` span that names its disk.
     let mut traced_disk_ids = BTreeSet::new();
     while traced_disk_ids.len() < 14 {
         let trace_batch: Value = serde_json::from_str(
@@ -291,7 +292,7 @@ fn gateway_exports_dashboard_metrics_traces_and_json_logs() {
     // configured.
     let mut missing_metrics = referenced_metrics();
     assert!(missing_metrics.remove("tenfour_event_target_failing"));
-    // `replication.py` checks these, which need a replicated bucket.
+    // The replication metrics need a replicated bucket, so `replication.py` checks them instead.
     missing_metrics.retain(|metric| !metric.starts_with("tenfour_replication_"));
     wait_until("all metrics are exported", || {
         let pages = [

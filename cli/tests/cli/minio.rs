@@ -112,7 +112,8 @@ impl Minio {
             .expect("failed to run mc")
     }
 
-    /// Returns a command that sees none of the developer's settings, credentials or proxies.
+    /// Returns a command with a cleared environment, so that it does not inherit the developer's
+    /// settings, credentials or proxies.
     fn command(&self, program: &str) -> Command {
         let mut command = Command::new(self.program_dir.join(program));
         command
@@ -142,9 +143,9 @@ impl Minio {
     }
 }
 
-/// Finds the directory that holds `minio` and `mc`. Searches `PATH` first, where `./check` prepends
-/// its pinned versions, and then `target`. Both programs must be in one directory, because `mc` is
-/// also the name of Midnight Commander.
+/// Finds the directory that holds `minio` and `mc`. Searches `PATH` first, to which `./check`
+/// prepends the pinned versions, and then Cargo's `target` directory. Both programs must be in the
+/// same directory, because an `mc` on its own may be Midnight Commander.
 fn find_program_dir() -> Option<PathBuf> {
     let find_in_path = |programs: &[&str]| {
         std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default())

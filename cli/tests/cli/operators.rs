@@ -43,8 +43,8 @@ fn output_text(output: &Output) -> String {
         .concat()
 }
 
-/// Returns the cluster's gateway leases, each with its gateway's name. The tests check these
-/// because a stale lease would block garbage collection.
+/// Returns the cluster's gateway leases, each with its gateway's name. The tests check them because
+/// a lease left behind by a stopped gateway would block garbage collection.
 fn leases(cluster: &TestCluster) -> BTreeMap<LeaseId, String> {
     block_on(async {
         let metadata = connect(
@@ -194,7 +194,8 @@ fn gateways_drain_gracefully_and_release_leases() {
         },
     );
 
-    // A gateway with the same name and port fails to bind, without disturbing the running one.
+    // A second gateway with the running gateway's name and port fails to bind, and must not affect
+    // the running gateway's lease.
     let log = launcher.start_expecting_failure(|gateway_config| {
         gateway_config.name = Some("gateway-1".to_owned());
     });
@@ -552,8 +553,8 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
             .enable_versioning()
             .await
             .expect("failed to enable versioning");
-        // Store more versions than fit in one listing page. The delete marker added afterwards must
-        // not count as an object.
+        // Store 1020 versions, more than fit in one listing page. `kms usage` must not count the
+        // delete marker added afterwards as an object.
         let put_version = |_| shop_client.put("july", "x".to_owned());
         for _ in 0..20 {
             futures::future::try_join_all((0..51).map(put_version))
@@ -698,7 +699,8 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
     );
 
     // Change the master key. `kms reseal` rewraps the encryption keys, and needs a file with both
-    // master keys. Afterwards, only the gateway that has the new key can decrypt.
+    // the old and the new master key. Afterwards, only the extra gateway, which has the new key,
+    // can decrypt.
     let both_keys = format!("{master_key}\n{}\n", "5e".repeat(32));
     std::fs::write(&other_key_path, both_keys).expect("failed to write the key file");
     let other_key_path = other_key_path.to_str().expect("a path");

@@ -152,8 +152,8 @@ fn concurrent_writes_fill_quota_without_exceeding_it() {
             "an overwrite should free the quota used by the old version"
         );
 
-        // Deleting an object frees its quota immediately. The freed quota must be usable even by
-        // one large object, which needs all of it in a single metadata group.
+        // Deleting objects frees their quota immediately. A single large object must be able to use
+        // all the freed quota, although one metadata group then has to hold all of it.
         for key in keys
             .iter()
             .zip(&put_results)
@@ -178,7 +178,7 @@ fn concurrent_writes_fill_quota_without_exceeding_it() {
             ],
         );
         assert!(
-            set_output.contains("4MiB of any") && set_output.contains("2 of 3"),
+            set_output.contains("4MiB of unlimited") && set_output.contains("2 of 3"),
             "{set_output}"
         );
         assert!(try_put(&clients[0], "more", 1).await);
@@ -269,8 +269,8 @@ fn usage_counts_data_from_first_release() {
         .arg(temp_dir.path().join("data"));
     assert!(unpack_command.status().expect("python").success());
     let cluster = TestCluster::start(&temp_dir, 1, &[]);
-    // `admin usage` needs feature level 3, so it normally fails here. After a slow start, however,
-    // the level may already have been raised.
+    // `admin usage` needs feature level 3, and the fixture has a lower level, so the command
+    // normally fails here. If startup was slow, the cluster may already have raised its level.
     let (succeeded, error_text) = run_admin(&cluster, &["usage"]);
     assert!(
         succeeded || error_text.contains("this requires level 3"),

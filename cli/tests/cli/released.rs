@@ -10,7 +10,8 @@ use std::path::Path;
 use std::process::Command;
 
 fn run_released_script(mut command: Command) {
-    // The script starts a cluster, so hold the cluster lock.
+    // The script starts a cluster, so take `CLUSTER_LOCK`, which a `TestDirectory` holds while it
+    // exists.
     let _cluster_lock = TestDirectory::new();
     assert_succeeds(command.env("TENFOUR", tenfour_binary()));
 }
@@ -55,8 +56,8 @@ fn released_scripts_keep_working() {
     run_released_script(command);
 }
 
-/// The data directory was created at another path, so this test also checks that a `tenfour up`
-/// directory can be moved.
+/// The archived data directory was created at a different path, so this test also checks that a
+/// directory made by `tenfour up` still works after it is moved.
 #[test]
 fn data_from_release_be64bb09_opens_intact() {
     let Some(python) = python_tool("python") else {

@@ -39,8 +39,8 @@ fn output_text(output: &Output) -> String {
         .concat()
 }
 
-/// Creates a versioned bucket with two versions of `k` and a delete marker, and returns the three
-/// version ids.
+/// Creates a versioned bucket, writes two versions of the key `k`, and then deletes the key.
+/// Returns the ids of the two versions and of the delete marker, in that order.
 async fn create_versions_and_delete_marker(client: &S3) -> Vec<String> {
     let versioning_config =
         "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>".to_owned();
@@ -117,8 +117,9 @@ fn metadata_is_restored_from_disks_after_total_loss() {
             .await
             .expect("failed to store the object")
     });
-    // Add a node that is not in the backup. Then wait for the marker files, which show that the
-    // node has contacted the metadata service and that the service has been bootstrapped.
+    // Add a node after the backup was taken. Then wait for the marker files: `target/metadata`
+    // shows that the new node has contacted the metadata service, and the `.founded` files show
+    // that the service has been bootstrapped.
     let add_node_output = run_admin(&dir, &["node", "add", "--count", "1", "--hold"]);
     assert!(
         add_node_output.status.success(),
@@ -165,8 +166,8 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         "{response:?}"
     );
     cluster.stop();
-    // Restarting the whole cluster must not bootstrap a new metadata service either, since that
-    // service would reuse the lost service's backup numbers.
+    // Restarting the whole cluster must not bootstrap a new metadata service either, because the
+    // new service would reuse the numbers of the lost service's backups.
     let Err(start_error) = TestCluster::try_start(&test_dir, 1, &[], &[]) else {
         panic!("an empty cluster was bootstrapped over nodes with data")
     };
@@ -195,7 +196,8 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         fs::remove_dir_all(dir.join(format!("meta-{replica}")))
             .expect("failed to remove the replica's directory");
     }
-    // Files restored by root would be inaccessible to the user who owns the cluster.
+    // A restore run as root must be rejected if another user owns the cluster, because that user
+    // could not access the restored files.
     if geteuid().is_root() {
         let cluster_file = dir.join("cluster.toml");
         chown(&cluster_file, Some(65_534), None).expect("failed to change the owner");
@@ -208,12 +210,13 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         );
         chown(&cluster_file, Some(0), None).expect("failed to restore the owner");
     }
-    // Hide two disks. Any ten of the fourteen are enough for the restore.
+    // Make two disks unavailable. The backup can be read from any ten of the fourteen.
     for node in ["node-03", "node-14"] {
         fs::rename(dir.join(node).join("target"), dir.join(node).join("away"))
             .expect("failed to move the disk directory away");
     }
-    // The master key is lost too, but a copy exists.
+    // Make the master key unavailable too. The restore must succeed and warn that the key is
+    // missing.
     let (master_key_path, master_key_copy_path) =
         (dir.join("master.key"), dir.join("copy-of-master.key"));
     fs::rename(&master_key_path, &master_key_copy_path)
@@ -355,8 +358,8 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         output_text(&second_backup_output)
     );
     cluster.stop();
-    // Simulate stale `data.restoring` directories: an earlier restore left them behind, and the
-    // cluster has run since.
+    // Simulate `data.restoring` directories that an earlier restore left behind. They are stale,
+    // because the cluster has run since, so the next restore must start again from a backup.
     for replica_dir in &replica_dirs {
         fs::remove_dir_all(replica_dir.join("data")).expect("failed to remove the replica's data");
         fs::rename(
@@ -433,7 +436,7 @@ fn bootstrap_requires_empty_nodes() {
     wait_until("the bootstrap markers are written again", &has_markers);
     cluster.stop();
 
-    // Empty all directories, to start from scratch.
+    // Delete the metadata and all node directories. With empty nodes, a new bootstrap must succeed.
     remove_metadata();
     for node in 1..=14 {
         fs::remove_dir_all(dir.join(format!("node-{node:02}")))
@@ -626,8 +629,9 @@ fn hosts_restore_from_last_replica_or_from_node_backup() {
         assert_readable("newest", 5).await;
     });
 
-    // Lose all replicas. Restart two of the three nodes, so that they enter backup-only mode. The
-    // third node alone has too few shards to supply a backup.
+    // Lose all replicas. Restart nodes 2 and 3: without a metadata service, they serve only their
+    // metadata backups. The restore needs them, because node 1 alone holds too few shards of the
+    // backup.
     replicas.clear();
     for host in 1..=3 {
         fs::remove_dir_all(hosts.test_dir.path().join(format!("meta-{host}")))

@@ -42,12 +42,13 @@ fn status(cluster: &TestCluster) -> serde_json::Value {
 }
 
 fn pattern(number: u64) -> Pattern {
-    // Include small objects, which share stripes. After a split, some stripes then hold objects of
-    // both metadata groups.
+    // Include small objects, which are packed into shared stripes. After a split, some stripes then
+    // hold objects of both the parent and the child metadata group.
     Pattern::new(number, [300, 20_000, 700_000][number as usize % 3] + number)
 }
 
-/// Stops the load on drop, so that a failing test does not hang while joining its thread.
+/// Sets the client load's stop flag on drop, so that a failing test does not hang while joining the
+/// load thread.
 struct StopOnDrop(Arc<AtomicBool>);
 
 impl Drop for StopOnDrop {
@@ -128,7 +129,8 @@ fn assert_objects_intact(client: &S3, object_count: u64) {
     });
 }
 
-/// Starts a non-voting replica that hosts only the groups moved to it.
+/// Starts metadata replica 9 and adds it to the cluster as a Raft learner. It hosts only the
+/// metadata groups that are moved to it.
 fn start_learner_replica(test_dir: &TestDirectory, cluster: &TestCluster) -> ChildGuard {
     let listen_address = SocketAddr::from(([127, 0, 0, 1], first_free_port(1)));
     let mut replica_config: MetaFile = config::read(&cluster.dir.join("meta-2/config.toml"))
@@ -179,8 +181,9 @@ async fn set_versioning(client: &S3, status: &str) {
     request.await.expect("failed to set the versioning state");
 }
 
-/// Replicates one bucket into another of the same cluster, and suspends versioning there, so that
-/// the versions written next stay queued. Returns their keys and ids.
+/// Configures replication from the bucket `source` to the bucket `copy` of the same cluster.
+/// Suspends versioning on `copy`, so that replication fails, and writes versions that stay queued.
+/// Returns their keys and version ids.
 fn fill_replication_queue(cluster: &TestCluster) -> Vec<(String, String)> {
     let access_key = format!("--access-key={}", cluster.credentials.access_key);
     let secret_key = format!("--secret-key={}", cluster.credentials.secret_key);
@@ -217,7 +220,8 @@ fn fill_replication_queue(cluster: &TestCluster) -> Vec<(String, String)> {
     })
 }
 
-/// Lets the destination of `fill_replication_queue` accept replicas, and waits for `versions`.
+/// Enables versioning again on the destination bucket of `fill_replication_queue`, and waits until
+/// `versions` have been replicated.
 fn drain_replication_queue(cluster: &TestCluster, versions: &[(String, String)]) {
     let wait_until_pending = |count: usize| {
         let started_at = Instant::now();
@@ -273,7 +277,7 @@ fn group_move_survives_leader_kills() {
         let (load_stop_flag, stop_guard) = (Arc::clone(&stop_flag), StopOnDrop(stop_flag));
         let load_thread = scope.spawn(move || block_on(run_load(clients, load_stop_flag)));
         std::thread::sleep(Duration::from_secs(2));
-        // Move the group away, and back again.
+        // Move metadata group 1 from replica 1 to replica 9, and back again.
         for (source_replica, destination_replica) in [("1", "9"), ("9", "1")] {
             let (has_started, text) =
                 run_move_group(&["1", "--from", source_replica, "--to", destination_replica]);

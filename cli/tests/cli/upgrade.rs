@@ -2,8 +2,8 @@
 //!
 //! The upgrade from release be64bb09 runs that release's own binary, built by
 //! `tools/build-release`. Older releases are simulated by pinning this build to their cluster
-//! feature level. A pinned process advertises that level, and neither sends nor stores anything
-//! that needs a newer level.
+//! feature level (`level` in the `[cluster]` section). A pinned process advertises that level, and
+//! neither sends nor stores anything that needs a newer level.
 
 use crate::common::{
     TestCluster, TestDirectory, block_on, eventually, first_free_port, installed_tool, send_signal,
@@ -29,7 +29,7 @@ use tenfour_types::{Level, NodeId, PlacementGroupId};
 const FIRST_RELEASE_LEVEL: Level = Level(2);
 /// Maximum time for a terminated process to restart and serve again.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a failed request is retried, as a real client would.
+/// How long the background load keeps retrying a failed request.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Background load: writes and reads objects through all gateways until stopped.
@@ -161,8 +161,8 @@ async fn restart_with_same_config(
     }
 }
 
-/// Returns whether a restarted process is serving again. Always true for a gateway, since clients
-/// fail over to the other gateway and there is no need to wait.
+/// Returns whether a restarted process is serving again. Always true for a gateway: clients fail
+/// over to the other gateway, so the test need not wait for it.
 async fn is_serving(metadata: &Metadata, name: &str, restarted_at: Instant) -> bool {
     match name.split_once('-') {
         Some(("node", number)) => match metadata.cluster_query(ClusterQuery::Status).await {
@@ -220,7 +220,8 @@ async fn raise_level(cluster: &TestCluster, metadata: &Metadata) {
     );
 }
 
-/// Waits until stripes written at level 1 can be listed by placement group after the upgrade.
+/// Waits until the index of stripes by placement group, which is built after the upgrade, includes
+/// the stripes written at feature level 1.
 async fn wait_for_stripe_index(metadata: &Metadata) {
     let placement_groups: Vec<PlacementGroupId> = (0..)
         .map(PlacementGroupId)
@@ -251,7 +252,7 @@ async fn wait_for_stripe_index(metadata: &Metadata) {
                 })
                 .await,
             );
-            // The two lists can differ if a stripe is released between the queries; retry in that
+            // The two lists can differ if a stripe is freed between the two queries; retry in that
             // case.
             if let (IndexResponse::StripeIds(Some(id_page)), IndexResponse::Stripes(rows)) =
                 (ids_response, rows_response)
@@ -377,7 +378,7 @@ fn rolling_upgrade_and_rollback_fail_no_requests() {
             !raise_succeeded && error_text.contains("feature level above 2"),
             "{error_text}"
         );
-        // Roll back, as if the new version were faulty.
+        // Roll back one replica and one node, as if the new release were faulty.
         restart_at_level(vec!["meta-1".to_owned()], Some(FIRST_RELEASE_LEVEL)).await;
         restart_at_level(node_names(1..=1), Some(FIRST_RELEASE_LEVEL)).await;
         for replica in 1..=3 {
@@ -460,7 +461,8 @@ fn rolling_upgrade_and_rollback_fail_no_requests() {
                 .expect("an object written during the upgrade should be intact");
         }
     });
-    // A process that restarts with an old version is rejected, with an explanation.
+    // A node that restarts with an old release (simulated by pinning it to level 2) is rejected,
+    // and its log says why.
     let config_path = cluster.dir.join("node-05/config.toml");
     let text =
         std::fs::read_to_string(&config_path).expect("failed to read the node's configuration");
@@ -485,8 +487,9 @@ fn rolling_upgrade_and_rollback_fail_no_requests() {
     }
 }
 
-/// Stores and reads a batch. A gateway of release be64bb09 needs one request per item, and so do
-/// the metadata replicas and nodes until the level is raised.
+/// Checks `put_many` and `get_many`. They must also work where batching is unavailable: a gateway
+/// of release be64bb09 needs one request per item, and so do the metadata replicas and nodes until
+/// the feature level is raised.
 async fn assert_batches_work(cluster: &TestCluster, rdma_address: &str, bucket: &str) {
     let credentials = &cluster.credentials;
     let mut config = ClientConfig::new(&credentials.access_key, &credentials.secret_key);
@@ -524,16 +527,16 @@ async fn assert_batches_work(cluster: &TestCluster, rdma_address: &str, bucket: 
     assert!(results == expected_results, "{:?}", batch.items);
 }
 
-/// Upgrades all processes but one to this build, rolls them back to the release, and then upgrades
-/// every process. Objects and settings written in each phase must stay usable.
+/// Upgrades all processes but one to this build, rolls them back to release be64bb09, and then
+/// upgrades every process. Objects and settings written in each phase must stay usable.
 #[test]
 fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
     let Some(release_binary) = installed_tool("released/be64bb09/tenfour") else {
         return;
     };
     let test_dir = TestDirectory::new();
-    // The launcher runs this build for the processes that have a marker file, and the release for
-    // the others.
+    // The launcher script runs this build for each process that has a file in `marker_dir`, and the
+    // released binary for the others.
     let (launcher, marker_dir) = (
         test_dir.path().join("launcher"),
         test_dir.path().join("upgraded"),
@@ -606,8 +609,8 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
                 "{name}"
             );
         };
-        // Use bucket tags as an example of settings. They are written through the first gateway,
-        // and read through both.
+        // Bucket tags represent settings in this test. They are written through the first gateway,
+        // and read through both gateways.
         let tag_bucket = async |phase: &str| {
             let client = cluster.client(0, phase);
             let tags = format!(
@@ -680,8 +683,9 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
 }
 
 /// A three-node cluster of release be64bb09 tolerates no node failure. After the upgrade, its
-/// objects are restriped without changing, and `status` then reports that one failure is tolerated.
-/// If the release's binary is not installed, this build is pinned to the release's level instead.
+/// objects are rewritten into narrower stripes, with the same content and headers, and `status`
+/// then reports that one failure is tolerated. If the released binary is not installed, this build
+/// is pinned to that release's feature level instead.
 #[test]
 fn three_nodes_of_be64bb09_restripe_and_then_survive_the_loss_of_one() {
     let test_dir = TestDirectory::new();

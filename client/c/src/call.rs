@@ -1,9 +1,9 @@
 //! Runs API calls, either synchronously on the caller's thread, or asynchronously with a completion
 //! callback or queue. Also implements cancellation.
 //!
-//! Invariant: a call completes only after its future has been dropped and nothing accesses the
-//! caller's memory any more. This holds whether the call succeeded, failed, panicked or was
-//! cancelled.
+//! Invariant: a call's completion is reported to C only after its future has been dropped and
+//! nothing accesses the caller's memory any more. This holds whether the call succeeded, failed,
+//! panicked or was cancelled.
 #![allow(unsafe_code)] // Exports functions to C with `no_mangle`.
 
 use crate::client::{Client, run_callback};
@@ -31,7 +31,8 @@ pub struct Call {
 }
 
 impl Call {
-    /// Returns whether a call may return its result directly: it is synchronous and not cancelled.
+    /// Returns whether a fast path may bypass `run_call`: true if the call is synchronous and has
+    /// not been cancelled.
     pub fn may_return_directly(&self) -> bool {
         self.completion.is_none() && !*self.cancel_tx.borrow()
     }
@@ -54,14 +55,16 @@ pub struct Queue {
 pub struct PreparedCall<C> {
     /// Performs the call, and writes the call's output parameters as its last step.
     pub future: C,
-    /// The caller's memory, if the call uses any.
+    /// The caller's buffers that `future` reads or writes. The call completes only after they are
+    /// released.
     pub borrowed_memory: Vec<BorrowedMemory>,
-    /// Whether the call modifies stored data. If it does, cancelling it leaves its outcome unknown.
+    /// Whether the call modifies stored data. If such a call is cancelled in flight, the
+    /// modification may or may not have been applied.
     pub is_mutating: bool,
 }
 
 impl<C> PreparedCall<C> {
-    /// Creates a call that uses none of the caller's memory.
+    /// Creates a call that borrows no buffer from the caller.
     pub fn without_memory(future: C, is_mutating: bool) -> Self {
         Self {
             future,
@@ -72,8 +75,8 @@ impl<C> PreparedCall<C> {
 }
 
 /// Runs the call that `prepare` builds: asynchronously if `call_handle` has a callback or queue,
-/// otherwise on this thread. Errors from `prepare` (invalid arguments) are always returned
-/// directly, never through the callback or queue.
+/// otherwise on this thread. Errors from `prepare` (invalid arguments) are always this function's
+/// return value, and never go to the callback or queue.
 pub fn run_call<C: Future<Output = Outcome> + Send + 'static>(
     client: Result<Arc<Client>, CallError>,
     call_handle: &Handle<Call>,
@@ -116,7 +119,7 @@ async fn run_to_completion<C: Future<Output = Outcome>>(
     } = prepared_call;
     let wait_for_cancel = async {
         match call_handle.map(|call_handle| call_handle.cancel_tx.subscribe()) {
-            // Cannot fail: the borrowed `Call` holds the sender.
+            // `wait_for` cannot fail, because the borrowed `Call` keeps the sender alive.
             Some(mut receiver) => drop(receiver.wait_for(|is_cancelled| *is_cancelled).await),
             None => pending().await,
         }
@@ -173,7 +176,8 @@ impl Completion {
 }
 
 impl Queue {
-    /// Returns the next completed call, or `None` on timeout.
+    /// Removes and returns the oldest completed call, blocking until there is one. Returns `None`
+    /// on timeout.
     fn next(&self, timeout: Option<Duration>) -> Option<(UserData, Outcome)> {
         let completed_calls = self
             .completed_calls

@@ -1,8 +1,8 @@
 //! C functions that create and free a client and its buffers.
 //!
 //! Invariant: a client shuts down only after its last call has completed and that call's callback
-//! has returned. When `tenfour_client_free` returns, all calls have completed. The one exception is
-//! a call whose own completion callback frees the client.
+//! has returned. When `tenfour_client_free` returns, all calls have completed. The exception: if it
+//! is called from a completion callback, it does not wait for that callback's own call.
 #![allow(unsafe_code)] // Exports functions to C with `no_mangle`.
 
 use crate::error::CallError;
@@ -93,9 +93,9 @@ impl Client {
         }
     }
 
-    /// Resolves when the client starts to shut down.
+    /// Waits until the client starts to shut down.
     pub async fn wait_closed(&self) {
-        // Cannot fail: `self` holds the sender.
+        // `wait_for` cannot fail, because `self` keeps the sender alive.
         drop(
             self.closed_tx
                 .subscribe()
@@ -132,7 +132,8 @@ impl Client {
     }
 }
 
-/// Runs a C completion callback, which may make calls and even free the client.
+/// Runs a C completion callback. Sets `CALLBACK_CLIENT` meanwhile, so that `tenfour_client_free`
+/// can detect that it was called from the callback and avoid waiting for itself.
 pub fn run_callback(client: &Client, callback: impl FnOnce()) {
     CALLBACK_CLIENT.set(client);
     catch_panic_or((), callback);
@@ -163,8 +164,8 @@ extern "C" fn tenfour_client_free(client: Handle<Client>) {
             std::mem::forget(client);
         } else if std::ptr::eq(CALLBACK_CLIENT.get(), &*client) {
             client.cancel_calls_and_wait(1);
-            // The client is being freed from one of its own callbacks. That call cannot complete
-            // until the callback returns, so shut down on another thread.
+            // The client is being freed from one of its own completion callbacks. `close` waits for
+            // that callback to return, so it must run on another thread.
             drop(
                 std::thread::Builder::new()
                     .name("tenfour-end".to_owned())

@@ -1,4 +1,5 @@
-//! Errors as reported to C: a kind, a message, and whether the outcome is known.
+//! Errors as reported to C: a kind, a message, and whether the failed call may still have taken
+//! effect.
 
 use tenfour_client::ClientError;
 use tenfour_client::native::Error;
@@ -85,7 +86,7 @@ impl CallError {
         }
     }
 
-    /// Creates an error for a call that panicked.
+    /// Creates an error for a bug in this library, such as a panic.
     pub fn bug() -> Self {
         let message =
             "internal error in the client library: this is a bug; see standard error for details";

@@ -1,5 +1,5 @@
-//! C functions for open objects: opening them, reading through their handles, and creating views of
-//! their data.
+//! C functions that open objects, read from open objects, and return read-only pointers to their
+//! data (`tenfour_view`).
 #![allow(unsafe_code)] // Exports functions to C with `no_mangle`.
 
 use crate::call::{Call, PreparedCall, run_call};
@@ -153,8 +153,9 @@ extern "C" fn tenfour_open_prefix(
     })
 }
 
-/// Copies from a mapped object without entering the runtime, which would take longer than a small
-/// copy. Returns `None` if the read needs an ordinary call, which also reports invalid arguments.
+/// Fast path for an object that is mapped into this process: copies the data without entering the
+/// Tokio runtime, which would cost more than a small copy. Returns `None` if the read must take the
+/// normal path. That includes invalid arguments, which the normal path reports.
 fn try_read_mapped(
     handle: &Handle<OpenObject>,
     offset: u64,
@@ -323,7 +324,8 @@ extern "C" fn tenfour_handle_free(handle: Handle<OpenObject>) {
         if let Some(object) = handle.take()
             && object.client.memory.is_inherited()
         {
-            // This is a forked child, which must not close the parent's handle.
+            // This is a forked child. Dropping the object would close a handle that the parent
+            // still uses, so leak it.
             std::mem::forget(object);
         }
     });

@@ -3,12 +3,12 @@
 //!
 //! Start reading at `client` (a client's lifecycle) and `objects` (PUT and GET).
 //!
-//! Each function validates its arguments and copies its strings (module `raw`), then runs the Rust
-//! SDK's operation (`call`). It returns results as C structures that own everything they point to
-//! (`views`).
+//! Each exported function validates its arguments and copies its strings (module `raw`), then runs
+//! the Rust SDK's operation (module `call`). It returns results as C structures that own everything
+//! they point to (module `views`).
 //!
 //! Invariants: a call returns or reports completion only when nothing can access the caller's
-//! memory any more (`memory`). Panics never unwind into C; they become errors.
+//! memory any more (module `memory`). Panics never unwind into C; they become errors.
 
 mod batches;
 mod call;

@@ -1,12 +1,13 @@
 //! Lends the C caller's memory to the SDK for a call, and detects when nothing accesses the memory
 //! any more.
 //!
-//! Every remote access grant, RDMA operation and registration on the memory holds a reference to
-//! its [`CallerMemory`]. Dropping the last reference wakes the waiters.
+//! Every remote access grant, RDMA operation and RDMA registration that uses the memory holds a
+//! reference to its [`CallerMemory`]. Dropping the last reference closes a channel, which wakes the
+//! call that is waiting to complete.
 //!
 //! All calls on a reusable buffer (`tenfour_buffer`) share one `CallerMemory`, so that the buffer
-//! is registered with a device only once. Each of these calls waits only for the users of its own
-//! range, not for other calls on the buffer.
+//! is registered with an RDMA device only once. Each such call has a channel of its own, so it does
+//! not wait for other calls on the same buffer.
 //!
 //! Invariant: a `CallerMemory` always refers to valid memory. Either it owns the pages, or the C
 //! caller keeps them valid until the call completes or the buffer is freed.
@@ -29,8 +30,8 @@ use tenfour_types::Scaled as _;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// Minimum size of an unregistered buffer for a zero-copy read over verbs. For a smaller buffer,
-/// copying from a pool buffer is cheaper than registering the caller's memory.
+/// Smallest read into unregistered memory that is zero-copy over verbs. For a smaller read,
+/// receiving into a pool buffer and copying is cheaper than registering the caller's memory.
 pub const ZERO_COPY_BYTES_MIN: usize = 64 << 10;
 /// Alignment of allocated buffers.
 const PAGE_BYTES: usize = 4096;
@@ -84,7 +85,7 @@ struct CallerMemory {
 }
 
 // SAFETY: `tenfour.h` requires the memory to stay valid until the call completes or the buffer is
-// freed. Neither happens before this value is dropped.
+// freed. Both of those wait until the SDK has stopped using the memory.
 unsafe impl HostMemory for CallerMemory {
     fn start(&self) -> NonNull<u8> {
         self.slice.start
@@ -99,7 +100,7 @@ unsafe impl HostMemory for CallerMemory {
     }
 }
 
-// SAFETY: as above; the address is validated by querying the CUDA driver.
+// SAFETY: as for `HostMemory`. The SDK also validates the address with the CUDA driver.
 unsafe impl CudaMemory for CallerMemory {
     fn address(&self) -> u64 {
         self.slice.start.addr().get() as u64
@@ -126,7 +127,7 @@ struct RegisteredRegion {
     release_rx: ReleaseReceiver,
 }
 
-/// The destination of a read.
+/// The caller's memory that a GET fills.
 pub enum ReadDestination {
     /// Host memory.
     Host(Buffer),
@@ -134,7 +135,7 @@ pub enum ReadDestination {
     Device(DeviceRegion),
 }
 
-/// The source of a write.
+/// The caller's memory that holds the body of a PUT.
 pub enum WriteSource {
     /// Host memory.
     Host(Frozen),
@@ -152,14 +153,15 @@ pub struct MemoryTracker {
 /// Tracks the caller's memory while one call uses it.
 pub struct BorrowedMemory {
     release_rx: ReleaseReceiver,
-    /// Whether the memory is part of a reusable buffer.
+    /// Whether the memory is part of a reusable buffer. Only then can `release_flag` end the wait
+    /// for its release, so `without_early_release` clears this.
     is_registered: bool,
     release_flag: ReleaseFlag,
 }
 
-/// A flag that a call sets once nothing can access its range of a buffer any more. The call can
-/// then complete without waiting for the RDMA device to confirm the release, which may take
-/// slightly longer.
+/// Set by a call that knows that nothing can access its range of a reusable buffer any more. The
+/// call can then complete without waiting for the RDMA device to confirm the release, which may
+/// take slightly longer.
 #[derive(Clone, Default)]
 pub struct ReleaseFlag(Arc<AtomicBool>);
 
@@ -171,8 +173,9 @@ impl ReleaseFlag {
 }
 
 impl BorrowedMemory {
-    /// Makes the call wait for the memory's release even if it succeeds. A batch call needs this,
-    /// because it can succeed while some of its abandoned requests still access the memory.
+    /// Makes `wait_for_release` ignore the release flag, and so wait even after a successful call.
+    /// A batch call needs this, because it can succeed while some of its abandoned requests still
+    /// access the memory.
     pub fn without_early_release(self) -> Self {
         Self {
             is_registered: false,
@@ -185,8 +188,8 @@ impl BorrowedMemory {
         self.release_flag.clone()
     }
 
-    /// Returns whether the memory is in a reusable buffer, and so may already be registered with a
-    /// device.
+    /// Returns whether the memory is in a reusable buffer, and so may already be registered with an
+    /// RDMA device.
     pub fn is_registered(&self) -> bool {
         self.is_registered
     }
@@ -226,8 +229,9 @@ impl MemoryTracker {
         self.pid != std::process::id()
     }
 
-    /// Closes the connections' inherited file descriptors. While the child holds them open,
-    /// gateways cannot notice that the parent has exited. Call once, in a forked child.
+    /// Closes the file descriptors that a forked child inherited from the parent's gateway
+    /// connections. While the child holds them open, gateways cannot notice that the parent has
+    /// exited. Call once, in the child.
     pub fn close_inherited_fds(&self) {
         for descriptor in self.sdk.lifelines() {
             // SAFETY: nothing else in this process uses or closes the descriptor, since the child
@@ -290,7 +294,8 @@ impl MemoryTracker {
         )
     }
 
-    /// Calls `fill` with the caller's memory, or returns `None` if that is GPU memory.
+    /// Calls `fill` with `slice` as a byte slice. Returns `None`, without calling it, if `slice` is
+    /// GPU memory.
     pub fn fill_host_memory<T>(
         &self,
         slice: RawSlice,
@@ -299,7 +304,8 @@ impl MemoryTracker {
         if let Some((Region::Device(_), _)) = find_buffer(&self.lock_regions(), slice) {
             return None;
         }
-        // SAFETY: the header requires the memory to be valid, and not to be accessed, during the call.
+        // SAFETY: `tenfour.h` requires the caller to keep the memory valid, and not to access it,
+        // during the call.
         Some(fill(unsafe {
             std::slice::from_raw_parts_mut(slice.start.as_ptr(), slice.bytes)
         }))
@@ -312,8 +318,8 @@ impl MemoryTracker {
     ) -> Result<(ReadDestination, BorrowedMemory), CallError> {
         let (region, range, borrowed_memory) = self.lend_to_sdk(slice, true);
         let memory = match region {
-            // SAFETY: the header forbids accessing the memory during the call. A caller that does
-            // gets arbitrary bytes, but memory safety does not depend on them.
+            // SAFETY: `tenfour.h` forbids the caller to access the memory during the call. If it
+            // does anyway, the contents are arbitrary, but memory safety does not depend on them.
             Region::Host(region) => unsafe { region.buffer(range) }.map(ReadDestination::Host),
             Region::Device(region) => region.slice(range).map(ReadDestination::Device),
         };
@@ -327,7 +333,7 @@ impl MemoryTracker {
     ) -> Result<(WriteSource, BorrowedMemory), CallError> {
         let (region, range, borrowed_memory) = self.lend_to_sdk(slice, false);
         let memory = match region {
-            // SAFETY: as above.
+            // SAFETY: as in `borrow_for_read`.
             Region::Host(region) => unsafe { region.frozen(range) }.map(WriteSource::Host),
             Region::Device(region) => region.slice(range).map(WriteSource::Device),
         };
@@ -434,7 +440,8 @@ impl RegisteredBuffer {
         self.slice
     }
 
-    /// Returns whether the parent process created the buffer before a fork.
+    /// Returns whether this process is a forked child of the process that created the buffer's
+    /// client.
     pub fn is_inherited(&self) -> bool {
         self.memory.is_inherited()
     }

@@ -1,7 +1,8 @@
 //! The C option structures, and their conversion to the SDK's options.
 //!
-//! Invariant: a new field must start at or after the end of the old structure, never in its
-//! trailing padding. Programs compiled against an older header may leave garbage in that padding.
+//! Invariant: a field added to one of these structures must start at or after the structure's
+//! previous `sizeof`, never in its trailing padding. Programs compiled against an older header may
+//! leave garbage in that padding.
 #![allow(unsafe_code)] // Options are read from C memory.
 
 use crate::error::CallError;
@@ -13,8 +14,8 @@ use tenfour_client::native::{
 };
 use tenfour_types::native::VersionSelector;
 
-/// Minimum size of the buffer pool. With a smaller pool, the client could not read an object of
-/// unknown size.
+/// Smallest value accepted for `pool_bytes`. With a smaller buffer pool, the client could not read
+/// an object of unknown size.
 const POOL_BYTES_MIN: usize = 64 << 10;
 
 /// Mirrors `tenfour_client_options` in `tenfour.h`.
@@ -249,8 +250,8 @@ impl CPutOptions {
 
 /// Identifies an object, and optionally one of its versions.
 pub struct ObjectName {
-    /// The bucket name. If a version is requested, a version selector is appended, because the SDK
-    /// expects it in the bucket argument.
+    /// The bucket name, followed by the version selector if a version is requested. The SDK has no
+    /// separate argument for the version.
     pub bucket: String,
     /// The object key.
     pub key: String,
@@ -277,7 +278,8 @@ impl ObjectName {
     }
 }
 
-/// Converts the range fields of `tenfour_get_options` and `tenfour_get_item`.
+/// Converts the range fields of `tenfour_get_options` and `tenfour_get_item`. A `length` of 0 reads
+/// to the end of the object. A non-zero `last` selects that many bytes at the end.
 pub fn parse_range(start: u64, length: u64, last: u64) -> Result<Range, CallError> {
     Ok(match (start, length, last) {
         (0, 0, 0) => Range::All,
@@ -314,7 +316,7 @@ impl COpenOptions {
 }
 
 impl CGetOptions {
-    /// Returns the requested object and version.
+    /// Combines the bucket and key with these options' `version_id`.
     pub fn object_name(
         self,
         bucket: CStrPtr,

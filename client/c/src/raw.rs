@@ -1,7 +1,8 @@
 //! Wrappers for pointers that cross the C boundary. Only this module and `memory` dereference them.
 //!
 //! Invariant: this module checks every pointer for NULL. As in any C library, the caller must
-//! ensure that non-NULL pointers meet the requirements of `tenfour.h`.
+//! ensure that non-NULL pointers meet the requirements of `tenfour.h` ("the header" in the comments
+//! below).
 #![allow(unsafe_code)] // Dereferences C pointers.
 
 use crate::error::CallError;
@@ -64,7 +65,8 @@ impl<T: Copy> ArrayPtr<T> {
 }
 
 impl ArrayPtr<CStrPtr> {
-    /// Copies the strings before the first NULL.
+    /// Copies a NULL-terminated array of strings. Returns an empty list if the array pointer itself
+    /// is NULL.
     pub fn to_strings(self, argument_name: &str) -> Result<Vec<String>, CallError> {
         let mut strings = Vec::new();
         if self.0.is_null() {
@@ -112,7 +114,7 @@ impl<T: OptionsStruct> OptionsPtr<T> {
             // SAFETY: the caller's structure has `struct_size` bytes, and `options` has at least
             // `copied_bytes`.
             unsafe { source.copy_to_nonoverlapping(options.as_mut_ptr().cast(), copied_bytes) };
-            // SAFETY: as above.
+            // SAFETY: `index` is less than `struct_size`, so it lies within the caller's structure.
             if (copied_bytes..struct_size).any(|index| unsafe { *source.add(index) } != 0) {
                 return Err(CallError::invalid_argument(
                     "an unknown option is set: this libtenfour is older than the tenfour.h that the program was compiled with".to_owned(),
@@ -193,13 +195,13 @@ impl<T> Handle<T> {
     }
 }
 
-/// A result structure that is returned to C.
+/// A `repr(C)` result structure that is returned to C, and that may point into its `Owner`.
 pub trait View {
     /// Owns the data that the structure's pointers refer to.
     type Owner;
 }
 
-/// A pointer to a `View` owned by C, or NULL.
+/// A pointer to a `View` that the C caller must free, or NULL.
 #[repr(transparent)]
 pub struct ViewPtr<V>(*const V);
 
@@ -213,7 +215,7 @@ impl<V: View> ViewPtr<V> {
     /// The NULL pointer.
     pub const NULL: Self = Self(std::ptr::null());
 
-    /// Transfers ownership of the view and its data to C.
+    /// Moves `view` and the `owner` of its data into one allocation, which the C caller must free.
     pub fn new(view: V, owner: V::Owner) -> Self {
         Self(
             Box::into_raw(Box::new(OwnedView { view, owner }))
@@ -255,7 +257,8 @@ pub struct RawSlice {
     pub bytes: usize,
 }
 
-// SAFETY: plain memory; the header specifies who may access it, and when.
+// SAFETY: this is only an address and a length; the header specifies who may access the memory, and
+// when.
 unsafe impl Send for RawSlice {}
 // SAFETY: as above.
 unsafe impl Sync for RawSlice {}

@@ -22,7 +22,8 @@ pub struct Upload {
     id: String,
     /// `id` as a C string.
     c_upload_id: CString,
-    /// Checked when the upload is completed.
+    /// The condition on the existing object (`if_match` or `only_if_absent`). It is checked when
+    /// the upload is completed, not when it is created.
     precondition: Precondition,
     /// Uploaded parts and their sizes, by part number.
     parts: Mutex<BTreeMap<u32, (NamedPart, u64)>>,

@@ -1,4 +1,5 @@
-//! The structures returned to C: errors, object information, listings and results of batches.
+//! The structures returned to C ("views"): errors, object information, listings and results of
+//! batches.
 //!
 //! Invariant: a structure's allocation (`raw::ViewPtr`) also owns everything that the structure
 //! points to. That data is kept in vectors that are never modified, so the pointers stay valid.
@@ -24,7 +25,7 @@ impl StringArena {
         start
     }
 
-    /// Like `add`; returns NULL for `None`.
+    /// Like `add`, but returns NULL for `None`.
     pub fn add_optional(&mut self, text: Option<&str>) -> *const c_char {
         text.map_or(std::ptr::null(), |text| self.add(text))
     }
@@ -292,7 +293,8 @@ pub struct ResultView {
 }
 
 impl ResultView {
-    /// Builds the result of an item whose data, if it has any, is at `offset` in the buffer.
+    /// Builds the result of a batch item that succeeded. For a read, `offset` is the position of
+    /// the item's data in the caller's buffer.
     pub fn success(object: ViewPtr<ObjectView>, offset: usize) -> Self {
         Self {
             error: ViewPtr::NULL,
@@ -309,7 +311,8 @@ impl ResultView {
         result
     }
 
-    /// Adds a handle, which the C caller must free.
+    /// Attaches the handle of an opened object. The C caller must free it separately from the
+    /// batch.
     pub fn with_handle<T>(mut self, handle: Handle<T>) -> Self {
         self.handle = handle.into_raw();
         self

@@ -1,9 +1,9 @@
-//! Tests the freshly built libtenfour against a cluster: the C, C++ and Go examples, and their
-//! handling of invalid arguments.
+//! Tests the freshly built libtenfour against a cluster, by running the C, C++ and Go examples and
+//! checking how those SDKs handle invalid arguments.
 //!
-//! The checks are in Python (`client/tests/check_sdks.py`). Cargo builds the library next to this
-//! test. The test also needs the `tenfour` binary, which `cargo test --workspace` builds for the
-//! tests of `cli`.
+//! The checks are in Python (`client/tests/check_sdks.py`). Cargo puts the library in the directory
+//! of this test's executable. The test also needs the `tenfour` binary, which `cargo test
+//! --workspace` builds for the tests of `cli`.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::path::Path;

@@ -15,18 +15,23 @@ use tenfour_client::native::{
 
 /// Buffer space per item in the first request, when no sizes are known yet.
 const GUESSED_ITEM_BYTES: usize = 128 << 10;
-/// Above this average size, single GETs are faster than a batch, because they save a copy.
+/// If the items still to be read average more than this, they are left to single GETs, which are
+/// faster because they avoid the copy out of the staging buffer.
 const BATCHED_ITEM_BYTES_MAX: u64 = 1 << 20;
-/// Maximum size of the buffer of one request.
+/// Maximum size of the staging buffer for one batch request.
 const STAGING_BYTES_MAX: usize = 32 << 20;
 
-/// A key, a start offset and an exclusive end offset. A negative start selects a suffix.
+/// A key, a start offset and an exclusive end offset. A start of `-n` selects the object's last `n`
+/// bytes.
 type ItemTuple = (String, i64, Option<u64>);
-/// An item's position and length in the buffer, its offset in the object, and the object.
+/// The item's offset in the buffer, its length, its offset in the object, and the object's
+/// metadata.
 type ItemReadTuple = (usize, usize, u64, ObjectTuple);
-/// A result for each item, the total size of the items that did not fit, and the transport.
+/// A result for each item, the total size of the items that did not fit in the buffer, and the name
+/// of the transport.
 type BatchReadTuple = (Vec<ItemOutcome<ItemReadTuple>>, u64, String);
-/// The ETag, and the transports to the gateway and to the nodes.
+/// The ETag, the name of the client-to-gateway transport, and the name of the gateway-to-node
+/// transport.
 type StoredTuple = (String, String, String);
 
 /// An item's result as Python sees it: a value or an exception object.
@@ -72,7 +77,7 @@ async fn read_staged(
     buffer_bytes: usize,
 ) -> Result<(Buffer, GotMany), Error> {
     let buffer_bytes = buffer_bytes.clamp(1, STAGING_BYTES_MAX);
-    // Leave half of the free pool to concurrent calls.
+    // Use the buffer pool only if that leaves half of its free space for concurrent calls.
     let buffer = if buffer_bytes <= core.client.free_bytes() / 2 {
         core.client.buffer(buffer_bytes).await?
     } else {
@@ -114,8 +119,9 @@ pub fn get_many(
             };
             outcomes[index] = Some(ItemOutcome::new(py, result.map(copy_to_bytes_object)));
         }
-        // Once the sizes are known, a request can fail to read any item only if the objects keep
-        // growing.
+        // Once the sizes are known, a request should read at least one item. If it reads none, the
+        // objects are growing or are too large for the staging buffer, so leave them to single
+        // GETs.
         let is_stuck = are_sizes_known && pending_indexes_and_items.0.len() == requested_count;
         if is_stuck
             || batch.missing_bytes

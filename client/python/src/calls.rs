@@ -23,8 +23,8 @@ use tokio::runtime::{Builder, Handle, Runtime};
 pub const INITIAL_READ_BYTES: usize = 64 << 10;
 /// Maximum number of retries when an object is replaced while it is being read.
 const REPLACED_RETRIES_MAX: u32 = 5;
-/// The attempt numbers of a read that needs several GETs. Such a read starts again if the object is
-/// replaced between two GETs.
+/// The range of attempt numbers to loop over in a read that needs several GETs. Such a read
+/// restarts if the object is replaced between two GETs.
 pub const READ_ATTEMPTS: RangeInclusive<u32> = 0..=REPLACED_RETRIES_MAX;
 /// Maximum size of one GET; larger reads are split.
 const GET_BYTES_MAX: usize = 1 << 30;
@@ -40,7 +40,7 @@ pub struct ClientCore {
     zero_copy_min_bytes: usize,
     /// Objects larger than this are stored with a multipart upload, in parts of this size.
     part_bytes: usize,
-    /// Bytes copied by this layer, in addition to the SDK's copies.
+    /// Bytes that this crate has copied. The Rust SDK counts its own copies separately.
     copied_bytes: AtomicU64,
     runtime_handle: Handle,
     /// `None` after shutdown.
@@ -79,8 +79,8 @@ impl ReadRequest<'_> {
         }
     }
 
-    /// Returns whether the read should restart: `error` shows that the object was replaced after
-    /// the first chunk was read, the caller required no ETag, and retries remain.
+    /// Returns whether the read should restart. It should if `error` shows that the object was
+    /// replaced during the read, the caller did not require a specific ETag, and retries remain.
     pub fn should_restart(&self, error: &Error, attempt: u32) -> bool {
         error.code() == Some("PreconditionFailed")
             && self.etag.is_none()
@@ -89,7 +89,7 @@ impl ReadRequest<'_> {
 }
 
 impl ClientCore {
-    /// Connects, with the GIL released.
+    /// Starts a runtime and connects to a gateway. Releases the GIL while connecting.
     pub fn connect(
         py: Python<'_>,
         config: ClientConfig,
@@ -137,8 +137,8 @@ impl ClientCore {
             .map_err(|error| errors::to_exception(py, &error))
     }
 
-    /// Like `wait`, but returns the call's error as a value. Raises an exception only if a
-    /// signal interrupts the wait.
+    /// Like `wait`, but returns the call's error as a value. Raises an exception only if a signal
+    /// or a `Cancellation` interrupts the wait.
     pub fn wait_for_result<T: Send, C: Future<Output = Result<T, Error>>>(
         &self,
         py: Python<'_>,
@@ -160,7 +160,7 @@ impl ClientCore {
         })
     }
 
-    /// Validates GPU memory with the driver, and waits until the memory is ready for use. Host
+    /// Validates GPU memory with the CUDA driver, and waits for the stream that fills it. Host
     /// memory is returned unchanged.
     pub fn resolve_memory(&self, py: Python<'_>, memory: Memory) -> PyResult<ResolvedMemory> {
         match memory {
@@ -174,7 +174,8 @@ impl ClientCore {
         }
     }
 
-    /// Stores an object. Also returns its version id, if the bucket is versioned.
+    /// Stores an object, with a multipart upload if it is larger than `part_bytes`. Returns the
+    /// result and, if the bucket is versioned, the version id.
     pub fn put(
         &self,
         py: Python<'_>,
@@ -197,8 +198,8 @@ impl ClientCore {
         });
         if result.is_err() {
             // Abort the multipart upload, if one was started. If the abort fails, report the
-            // original error, which is more useful. If a signal interrupts the abort, raise that
-            // instead.
+            // original error, which is more useful. If a signal interrupts the abort, raise the
+            // signal's exception instead.
             drop(self.wait_for_result(py, || upload.abort())?);
         }
         result
@@ -281,7 +282,8 @@ impl ClientCore {
         }
     }
 
-    /// Fills `range` of `region` with the object's bytes, starting at `request.start`.
+    /// Fills `range` of `region` with the object's bytes, starting at `request.start`. Returns the
+    /// response to the last GET, or `None` if `range` is empty.
     pub async fn read_exact_into(
         &self,
         request: &ReadRequest<'_>,
@@ -316,7 +318,8 @@ impl ClientCore {
         Ok(last_response)
     }
 
-    /// Reads the requested range into the start of the caller's memory.
+    /// Reads the requested range into the start of the caller's memory. Returns the number of bytes
+    /// read and the object's metadata.
     pub async fn read_into(
         &self,
         request: &ReadRequest<'_>,
@@ -388,8 +391,8 @@ impl ClientCore {
         Ok((response.bytes, response.into()))
     }
 
-    /// Passes memory to the SDK. Uses the registration cache if an RDMA device will access the
-    /// memory.
+    /// Wraps `memory` in a region that the SDK can transfer data to. Uses the registration cache if
+    /// an RDMA device will access the memory and it is large enough for zero copy.
     fn adopt(&self, memory: PythonMemory, uses_rdma_device: bool) -> RegionSlice {
         match uses_rdma_device && memory.bytes() >= self.zero_copy_min_bytes {
             true => self.registrations.get(&self.client, memory),
@@ -407,7 +410,8 @@ impl ClientCore {
         writable_slice(&region, offset..offset + capacity)
     }
 
-    /// Reads through a handle into the start of the caller's memory.
+    /// Reads from an open object, starting at `position`, into the start of the caller's memory.
+    /// Returns the number of bytes read.
     pub async fn read_handle_into(
         &self,
         handle: &ObjectHandle,
@@ -422,7 +426,8 @@ impl ClientCore {
             .await
     }
 
-    /// Reads through a handle into `range` of `region`, and returns the number of bytes read.
+    /// Reads from an open object, starting at `position`, into `range` of `region`. Returns the
+    /// number of bytes read.
     pub async fn read_handle_range(
         &self,
         handle: &ObjectHandle,
@@ -566,8 +571,8 @@ impl ClientCore {
 }
 
 impl Drop for ClientCore {
-    /// Shuts down on a separate thread, since the dropping thread may hold the GIL and must not
-    /// block.
+    /// Shuts down on a separate thread, because the thread that drops the client may hold the GIL,
+    /// and then must not block.
     fn drop(&mut self) {
         let Some(shutdown) = self.take_shutdown() else {
             return;

@@ -20,8 +20,9 @@ use tenfour_client::native::{
 use tenfour_types::limits::{PART_BYTES_MIN, PUT_BYTES_MAX};
 use tenfour_types::native::VersionSelector;
 
-/// An object's information as returned to Python: size, ETag, modification time (Unix ms), headers,
-/// the range that was read, the transport to the gateway, and the transport to the nodes.
+/// The result of a GET or HEAD as returned to Python: size, ETag, modification time (Unix ms),
+/// headers, the range that was read, the client-to-gateway transport, and the gateway-to-node
+/// transport.
 type ObjectInfoTuple = (
     u64,
     String,
@@ -114,8 +115,8 @@ impl NativeClient {
         })
     }
 
-    /// Stores a buffer as an object. Returns the ETag, the transports to the gateway and to the
-    /// nodes, and the version id.
+    /// Stores a buffer as an object. Returns the ETag, the client-to-gateway transport, the
+    /// gateway-to-node transport, and the version id.
     #[allow(clippy::too_many_arguments)] // As above.
     fn put(
         &self,
@@ -217,7 +218,8 @@ impl NativeClient {
             let fill_result = core.wait_for_result(py, || {
                 core.read_exact_into(&rest_request, &region, first_chunk.len()..total_len)
             });
-            // Deregistering memory from a device is slow, so release the GIL.
+            // Dropping the region deregisters its memory from the RDMA device, which is slow, so
+            // release the GIL.
             py.detach(move || drop(region));
             match fill_result? {
                 Ok(_) => {
@@ -236,7 +238,7 @@ impl NativeClient {
         Err(errors::to_exception(py, &Error::Broken))
     }
 
-    /// Returns an object's first bytes (all of them if it is small) and its metadata.
+    /// Returns up to the first `INITIAL_READ_BYTES` of an object, and its metadata.
     fn first(
         &self,
         py: Python<'_>,
@@ -336,7 +338,8 @@ impl NativeClient {
         Ok((delete_result.version_id, delete_result.is_marker))
     }
 
-    /// Lists up to `most` keys in order, from the start, after a key, or from a continuation token.
+    /// Lists up to `most` keys in order. Continues from `token` if given, otherwise starts after
+    /// the key `after`, otherwise at the first key.
     #[allow(clippy::too_many_arguments)] // As above.
     fn list(
         &self,
@@ -459,19 +462,20 @@ impl NativeClient {
         Ok(())
     }
 
-    /// In a forked child, abandons the client and returns the file descriptors that the child must
-    /// close. Later calls return an empty list.
+    /// In a forked child, abandons the client and returns the inherited file descriptors that the
+    /// child must close. A second call returns an empty list.
     fn left_to_parent(&self) -> Vec<RawFd> {
         let core = self.shared_core.try_lock().and_then(|mut core| core.take());
         let descriptors = core
             .as_ref()
             .map_or_else(Vec::new, |core| core.client.lifelines());
-        // The threads belong to the parent, so the child cannot shut the client down.
+        // The runtime's threads exist only in the parent, so the child cannot shut the client down.
         std::mem::forget(core);
         descriptors
     }
 
-    /// Closes the connection. Calls in flight run to completion.
+    /// Closes the client to new calls. The connection closes once the calls in flight have
+    /// completed.
     fn close(&self, py: Python<'_>) {
         if self.is_forked() {
             return;

@@ -10,11 +10,11 @@ use pyo3::types::PyBytes;
 use std::sync::Arc;
 use tenfour_client::native::{ObjectHandle, OpenOptions};
 
-/// Mapped ranges up to this size are copied while holding the GIL, because releasing the GIL would
-/// cost more than the copy.
+/// Reads of up to this size from a memory-mapped object are copied while holding the GIL, because
+/// releasing the GIL would cost more than the copy.
 const INLINE_COPY_BYTES_MAX: u64 = 64 << 10;
 
-/// An open version of an object. It keeps its client alive.
+/// A handle to one opened version of an object. The handle keeps its client alive.
 #[pyclass(frozen, module = "tenfour._native")]
 pub struct NativeHandle {
     handle: ObjectHandle,
@@ -64,7 +64,8 @@ impl NativeHandle {
             return Ok(PyBytes::new(py, &view).unbind());
         }
         let (bytes, memory) = PythonMemory::new_bytes(py, length as usize)?;
-        // Bypass the registration cache, which would keep the result alive.
+        // Bypass the registration cache, which would keep the returned `bytes` object alive after
+        // the caller has dropped it.
         let region = core.client.adopt(memory);
         let core = &*core;
         core.wait(py, || async move {
@@ -98,7 +99,8 @@ impl NativeHandle {
         .map_err(|error| errors::to_exception(py, &error))
     }
 
-    /// Returns a range of the mapping, or `None` if the object is not mapped.
+    /// Returns a range of the object without copying it, or `None` if the object is not mapped into
+    /// this process.
     fn try_view(
         &self,
         py: Python<'_>,
@@ -107,14 +109,15 @@ impl NativeHandle {
     ) -> PyResult<Option<MappedRange>> {
         self.core(py)?;
         let range = offset..offset + self.clamp_length(offset, length);
-        // Release the GIL, because verifying a long range is slow.
+        // Release the GIL, because `try_view` verifies the range's checksums, which is slow for a
+        // long range.
         let view = py.detach(|| self.handle.try_view(range));
         Ok(view.map(MappedRange::new))
     }
 
     fn close(&self, py: Python<'_>) -> PyResult<()> {
-        // There is nothing to close if the client is closed, since its handles ended with its
-        // session. After a fork, the handle belongs to the parent process.
+        // `core` fails in two cases, and neither needs a close. If the client is closed, its
+        // handles ended with its session. In a forked child, the handle belongs to the parent.
         let Ok(core) = self.core(py) else {
             return Ok(());
         };

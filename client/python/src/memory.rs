@@ -1,9 +1,10 @@
 //! Exposes the memory of Python objects to the SDK.
 //!
 //! Each object is pinned by a private `memoryview`: while the view exists, the object cannot free,
-//! move or resize its memory. Releasing the view needs the GIL, but dropping it never blocks. A
-//! Python thread releases the view when it next holds the GIL. Any other thread hands the view to a
-//! runtime thread, which acquires the GIL.
+//! move or resize its memory. Releasing the view needs the GIL, but dropping a `PythonMemory` never
+//! waits for the GIL. If a Python thread drops it, the view is released when the GIL is next
+//! acquired. Any other thread hands the view to one of the runtime's blocking threads, which
+//! acquires the GIL.
 //!
 //! Pinning does not stop other Python threads from accessing the memory during a call. As with
 //! `socket.recv_into`, the bytes are then unspecified: a PUT fails its digest check, and a GET
@@ -35,7 +36,7 @@ pub enum Memory {
 }
 
 impl Memory {
-    /// Accepts an object with the buffer protocol, or an array on a CUDA device.
+    /// Wraps the memory of an object with the buffer protocol, or of an array on a CUDA device.
     pub fn from_object(object: &Bound<'_, PyAny>) -> PyResult<Self> {
         // SAFETY: only inspects the type of a live object.
         let has_buffer = unsafe { ffi::PyObject_CheckBuffer(object.as_ptr()) } != 0;
@@ -45,7 +46,7 @@ impl Memory {
             CudaArray::from_object(object)?
         };
         match array {
-            // An empty array has no device memory.
+            // An empty array has no device memory, so treat it as empty host memory.
             Some(array) if array.bytes() == 0 => Ok(Self::Host(PythonMemory::empty())),
             Some(array) => Ok(Self::Device(array)),
             None => PythonMemory::from_object(object).map(Self::Host),
@@ -79,14 +80,14 @@ pub struct PythonMemory {
     _owner: OwnerRef,
 }
 
-// SAFETY: plain memory, valid on every thread; the owner's reference count changes only under the
-// GIL, wherever it is dropped.
+// SAFETY: the memory is valid on every thread. Whichever thread drops `_owner`, its reference count
+// changes only under the GIL.
 unsafe impl Send for PythonMemory {}
 // SAFETY: as above; only the address is exposed.
 unsafe impl Sync for PythonMemory {}
 
-// SAFETY: a buffer's exporter keeps the memory in place while a view of it lives; `_owner` is such
-// a view, or the `bytes` object itself.
+// SAFETY: `_owner` is either a `memoryview`, during whose lifetime the viewed object keeps its
+// memory in place, or a `bytes` object, whose memory never moves.
 unsafe impl HostMemory for PythonMemory {
     fn start(&self) -> NonNull<u8> {
         self.start
@@ -111,7 +112,8 @@ impl PythonMemory {
         }
     }
 
-    /// Accepts any contiguous object with the buffer protocol. The bytes are used in memory order.
+    /// Wraps any contiguous object with the buffer protocol. The bytes are used in the order in
+    /// which they lie in memory, even for a Fortran-ordered array.
     pub fn from_object(object: &Bound<'_, PyAny>) -> PyResult<Self> {
         let py = object.py();
         let view = PyMemoryView::from(object).map_err(|error| not_a_buffer_error(object, error))?;
@@ -158,8 +160,8 @@ impl PythonMemory {
                 ffi::PyBytes_FromStringAndSize(std::ptr::null(), length),
             )?
         };
-        // SAFETY: a live `bytes` object. Python allows writing to it until it is shared
-        // (PyBytes_FromStringAndSize).
+        // SAFETY: `object` is a live `bytes` object. Python allows writing to one created by
+        // `PyBytes_FromStringAndSize(NULL, ..)` until it is shared.
         let start = unsafe { ffi::PyBytes_AsString(object.as_ptr()) };
         let memory = Self {
             start: NonNull::new(start.cast()).unwrap_or(NonNull::dangling()),

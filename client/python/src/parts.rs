@@ -1,7 +1,7 @@
 //! Multipart uploads. They store objects that are too large for one PUT, and limit the data that
 //! must be resent after a broken connection.
 //!
-//! Invariant: a failed upload is aborted before the call returns, since the caller may be about to
+//! Invariant: a failed upload is aborted before the call returns, since the program may be about to
 //! exit. The upload is left behind only if no gateway responds within [`ABORT_TIMEOUT`], or if the
 //! process is killed. Any S3 client can then abort it.
 //!
@@ -69,7 +69,8 @@ impl<'a> Upload<'a> {
         }
     }
 
-    /// Stores an object in parts of at least `part_bytes`.
+    /// Stores an object in parts of `part_bytes`, or in larger parts if there would otherwise be
+    /// more than `PARTS_MAX`.
     pub async fn store(
         &self,
         body: &Body,

@@ -2,11 +2,11 @@
 //!
 //! Each call runs on the thread that made it; the runtime's threads only serve the connection. The
 //! wait polls for signals, so Ctrl-C interrupts it. Another thread can also interrupt it with a
-//! [`Cancellation`]. An interruption ends only the wait: the call's memory stays pinned until its
-//! transfer has ended.
+//! [`Cancellation`]. After an interruption, the call's memory stays pinned until any transfer in
+//! flight has ended.
 //!
-//! Invariant: a waiting thread does not hold the GIL, and Python code never runs inside the
-//! runtime.
+//! Invariant: a waiting thread does not hold the GIL, and Python code never runs inside the Tokio
+//! runtime's `block_on`.
 
 use crate::registrations::RegistrationCache;
 use pyo3::exceptions::PyInterruptedError;
@@ -23,7 +23,8 @@ use tokio::time::timeout;
 
 /// Interval at which a wait checks for signals.
 const SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long to wait for a closed connection to stop using the caller's memory.
+/// How long to wait for a closed connection to stop using the caller's memory, and for the
+/// runtime's threads to stop.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 thread_local! {
@@ -31,7 +32,7 @@ thread_local! {
     static CANCEL_SIGNAL: RefCell<Option<Arc<Notify>>> = const { RefCell::new(None) };
 }
 
-/// Interrupts a call that is waiting on another thread.
+/// A token with which one thread interrupts a call that another thread is blocked on.
 #[pyclass(frozen, module = "tenfour._native")]
 #[derive(Default)]
 pub struct Cancellation(Arc<Notify>);
@@ -43,7 +44,8 @@ impl Cancellation {
         Self::default()
     }
 
-    /// Runs `call` on this thread, making it cancellable.
+    /// Runs the Python callable `call` on this thread. While it runs, `cancel` interrupts its SDK
+    /// calls.
     fn run(&self, call: &Bound<'_, PyAny>) -> PyResult<Py<PyAny>> {
         let previous_signal = CANCEL_SIGNAL.replace(Some(self.0.clone()));
         let result = call.call0();
@@ -51,8 +53,8 @@ impl Cancellation {
         result.map(Bound::unbind)
     }
 
-    /// Interrupts the current or next wait. Calling this again also interrupts the cleanup of the
-    /// cancelled call.
+    /// Interrupts the current wait, or the next one if there is none. A second call also interrupts
+    /// the wait for the cancelled call's cleanup, such as aborting a multipart upload.
     fn cancel(&self) {
         self.0.notify_one();
     }
@@ -72,7 +74,8 @@ pub fn block_on_interruptibly<T: Send, C: Future<Output = Result<T, Error>>>(
 ) -> PyResult<Result<T, Error>> {
     let cancel_signal = CANCEL_SIGNAL.with_borrow(Option::clone);
     py.detach(|| {
-        // Enter the runtime, so that an abandoned call can spawn its cleanup when dropped.
+        // Enter the runtime context, so that an interrupted call's future can spawn cleanup tasks
+        // when it is dropped.
         let _runtime_guard = runtime_handle.enter();
         let mut call = pin!(call());
         loop {

@@ -31,12 +31,14 @@ pub struct ClientConfig {
     pub fallback_http: Option<String>,
     /// Total size of the registered buffer pool, in bytes. 64 MiB by default.
     pub pool_bytes: usize,
-    /// Timeout for connecting, including login; 10 s by default. Until a gateway first responds,
-    /// this timeout also limits client creation and each call, so that wrong addresses fail fast.
+    /// Timeout for connecting, including login; 10 s by default. Until the client has reached a
+    /// gateway for the first time, this timeout also limits `Client::connect` and each call,
+    /// retries included, so that wrong addresses fail fast.
     pub connect_deadline: Duration,
     /// Response timeout; 120 s by default. If a call gets no response for this long, the client
-    /// closes the connection. Every message for the call resets the timer. A call that transfers
-    /// data before the response gets one more second per 256 KiB.
+    /// closes the connection. Every message that the gateway sends for the call resets the timer.
+    /// For a call that transfers data before the response, the timeout grows by one second per 256
+    /// KiB.
     pub answer_deadline: Duration,
     /// Selects the calls that are retried, and limits the time spent retrying.
     pub retry: RetryPolicy,
@@ -112,9 +114,8 @@ impl ClientConfig {
 /// Controls retries; see [`super::retry`] for the rationale.
 #[derive(Clone, Debug)]
 pub struct RetryPolicy {
-    /// Maximum number of attempts per call, including the first. Retries made within the time
-    /// `patience` after the first failure do not count toward this limit. 5 by default; 1 disables
-    /// retries.
+    /// Maximum number of attempts per call, including the first. Retries within `patience` of the
+    /// first failure do not count toward this limit. 5 by default; 1 disables retries.
     pub attempts_max: u32,
     /// How long to keep retrying while a gateway is unreachable or unavailable, as during a
     /// restart. One minute by default.
@@ -162,10 +163,10 @@ pub struct PutOptions {
     pub precondition: Precondition,
     /// A checksum of the data, which the gateway verifies and stores.
     pub checksum: Option<Checksum>,
-    /// The checksum algorithm to compute and store if `checksum` is not given; CRC-64/NVME by
-    /// default.
+    /// The algorithm of the checksum that the gateway computes and stores if `checksum` is not
+    /// given; CRC-64/NVME by default.
     pub keep: Option<ChecksumKind>,
-    /// MD5 of the bytes, verified by the gateway.
+    /// The MD5 of the data, which the gateway verifies.
     pub md5: Option<[u8; 16]>,
     /// How the data is transferred.
     pub mode: PutMode,
@@ -178,7 +179,8 @@ pub struct CompleteOptions {
     pub precondition: Precondition,
     /// The checksum of the whole object, verified by the gateway.
     pub checksum: Option<Checksum>,
-    /// Whether `checksum` is a full-object checksum rather than a composite one.
+    /// Whether `checksum` is a full-object checksum (`Some(true)`) or a composite of the parts'
+    /// checksums (`Some(false)`); `None` if not specified.
     pub full_object: Option<bool>,
     /// The size of the whole object, verified by the gateway.
     pub size: Option<u64>,

@@ -6,11 +6,11 @@
 //! registration.
 //!
 //! Without that support, and for small transfers, data is copied through host memory. The client
-//! logs the reason for this fallback once, and [`super::HostMemoryCounters`] counts both kinds of
-//! transfer.
+//! logs the reason for this fallback once, and [`super::HostMemoryCounters`] counts both in-place
+//! and copied transfers.
 //!
-//! Invariant: as with host memory (module `host`), the memory's owner is dropped only after all
-//! access has ended.
+//! Invariant: as with host memory (module `host`), the value that owns the GPU memory is dropped
+//! only after all access to the memory has ended.
 
 use super::config::{GetOptions, PutDestination, PutMode, PutOptions};
 use super::error::{Error, Failure, unexpected_response};
@@ -446,8 +446,8 @@ impl Client {
         };
         let (result, digest) =
             parse_read_response(reply.result?, destination_region.len(), transport_info)?;
-        // The grants are revoked, so the gateway can no longer change the data. Make its writes
-        // visible to the GPU, and then verify the digest.
+        // The grants are revoked, so the gateway can no longer change the data. Make the gateway's
+        // RDMA writes visible to GPU kernels, and then verify the digest.
         self.run_gpu_call(destination_region, 0, |shared, _| {
             Ok(shared.memory.order_writes()?)
         })
@@ -504,9 +504,9 @@ impl Client {
         Ok(self.adopt_bytes(host_copy.into_boxed_slice()).freeze())
     }
 
-    /// Returns the region in a form that the gateway can be granted access to over this connection.
-    /// Returns `None` if the region must be copied instead, and logs the reason unless the region
-    /// is small.
+    /// Exports the region through DMA-BUF, so that the gateway can be granted access to it over
+    /// `link`. Returns `None` if the data must be copied through host memory instead, and logs the
+    /// reason unless it is only that the region is small.
     async fn export_for_link(
         &self,
         link: &Link,
@@ -546,8 +546,9 @@ impl Client {
         self.run_gpu_call(region, len, compute_digest).await
     }
 
-    /// Runs `call`, which uses the GPU driver, on a blocking thread, and passes it the region's
-    /// start offset. The timeout is the same as for transferring `len` bytes to a gateway.
+    /// Runs `call` on a blocking thread, because GPU driver calls block. Its second argument is the
+    /// region's offset in the shared memory. The timeout is the same as for transferring `len`
+    /// bytes to a gateway.
     async fn run_gpu_call<T: Send + 'static>(
         &self,
         region: &DeviceRegion,

@@ -22,7 +22,7 @@ async fn for_each_chunk(bytes: &[u8], mut consume: impl FnMut(&[u8])) {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum DigestKind {
     Blake3,
-    /// Used if the gateway's greeting offers CRC digests.
+    /// Used instead of BLAKE3 if the gateway offers it in its connection handshake.
     Crc64,
 }
 

@@ -24,8 +24,8 @@ pub enum Error {
     /// The gateway rejected the request.
     #[error("{0}")]
     Refused(Refusal),
-    /// The connection broke, an HTTP connection could not be established, or the response timed
-    /// out. The request definitely had no effect.
+    /// The connection broke, an HTTP connection could not be established, or no response arrived in
+    /// time. The request definitely had no effect.
     #[error("the connection failed or could not be established; nothing was changed")]
     Broken,
     /// Like `Broken`, but the outcome is unknown: the request was applied either completely or not
@@ -41,7 +41,7 @@ pub enum Error {
     /// The received data differs from what the gateway sent.
     #[error("data was corrupted in transit: checksum mismatch")]
     Corrupt,
-    /// No registered memory is available.
+    /// A buffer could not be allocated from the client's pool of registered memory.
     #[error(transparent)]
     Memory(#[from] LeaseError),
     /// The gateway cannot be granted remote access to the client's memory at the moment.
@@ -135,7 +135,7 @@ impl std::error::Error for NotConnected {
     }
 }
 
-/// A failed attempt.
+/// The error of one attempt at a call, and whether that attempt may have taken effect.
 #[derive(Debug, Clone)]
 pub(crate) struct Failure {
     pub(crate) error: Error,

@@ -1,16 +1,19 @@
 //! Open objects. An [`ObjectHandle`] refers to one version of an object, as a file descriptor
 //! refers to a file, and reads any range of it.
 //!
+//! An object is *loaded* if the gateway holds a copy of it in memory, which the client reads
+//! one-sided, that is, without sending a request.
+//!
 //! | [`ReadMode`] | when | a read is |
 //! |---|---|---|
 //! | `Mapped` | loaded, over `shm` | a copy from a read-only mapping, or a view of it |
 //! | `RdmaRead` | loaded, over `verbs` | an RDMA READ |
-//! | `Request` | any other handle of a gateway | a request that needs no metadata lookup |
+//! | `Request` | not loaded, but pinned by the gateway | a request that needs no metadata lookup |
 //! | `Unpinned` | over HTTP, or with a gateway of an older release | a ranged GET with `If-Match` |
 //!
 //! Invariant: a read returns bytes of the opened version, or fails. A failed one-sided read is
-//! repeated as a request, and a handle whose session has ended is opened again. If the version is
-//! gone by then, reads fail with the code `StaleHandle`.
+//! repeated as a request. If the handle's gateway session has ended, the object is opened again. If
+//! the version is gone by then, reads fail with the code `StaleHandle`.
 
 mod binding;
 mod loaded;
@@ -37,7 +40,8 @@ use tokio::time::Instant;
 
 /// Maximum size of a request whose data is staged in a buffer of the client's pool.
 const STAGING_BYTES_MAX: usize = 8 << 20;
-/// Minimum time between a gateway's withdrawal of a copy and the attempt to load it again.
+/// After a gateway withdraws its in-memory copy of an object, the client waits at least this long
+/// before asking it to load the object again.
 const RELOAD_DELAY: Duration = Duration::from_secs(2);
 
 /// An open version of an object. Clones share the handle, which is closed when the last one is
@@ -53,16 +57,18 @@ struct HandleInner {
     key: String,
     object: ObjectInfo,
     options: OpenOptions,
-    /// `None` once the handle is closed.
+    /// How the handle is tied to a gateway session, if at all. `None` once the handle is closed.
     binding: RwLock<Option<Arc<Binding>>>,
     /// Held while the object is opened again, so that concurrent reads do that only once.
     reopen_lock: tokio::sync::Mutex<()>,
-    /// Held during a load, since a concurrent load would replace the first load's grants.
+    /// Held while asking the gateway to load the object. A second, concurrent load would replace
+    /// the first one's grants.
     load_lock: tokio::sync::Mutex<()>,
     /// Whether a load was ever requested, in which case reopening the object loads it again.
     wants_copy: AtomicBool,
     copy: RwLock<Option<Arc<LoadedCopy>>>,
-    /// Set after the copy was withdrawn. The first successful request from then on loads it again.
+    /// Set when the gateway withdraws its copy. The first successful read by request after this
+    /// time loads the object again.
     reload_at: RwLock<Option<Instant>>,
     validation_failures: AtomicU64,
 }
@@ -145,15 +151,15 @@ impl ObjectHandle {
         }
     }
 
-    /// Returns the number of one-sided reads whose data did not match its checksums. Each was
-    /// repeated as a request.
+    /// Returns the number of one-sided reads whose data did not match its checksums. Each of them
+    /// was repeated as an ordinary request to the gateway.
     pub fn validation_failures(&self) -> u64 {
         self.inner.validation_failures.load(Ordering::Relaxed)
     }
 
     /// Asks the gateway to load the object into its memory for one-sided reads. If that is
-    /// impossible, fails with the code `OneSidedUnavailable` and the reason. The handle can then
-    /// still be read, with requests.
+    /// impossible, fails with the code `OneSidedUnavailable` and the reason. The handle remains
+    /// usable, and reads then send requests.
     pub async fn load(&self) -> Result<(), Error> {
         self.inner.wants_copy.store(true, Ordering::Relaxed);
         let _guard = self.inner.load_lock.lock().await;
@@ -176,8 +182,9 @@ impl ObjectHandle {
             unmap_signal,
         );
         replace_locked(&inner.copy, Some(Arc::new(copy.await?)));
-        // After the gateway withdraws the copy, it no longer counts that memory as used. Even an
-        // idle handle must therefore unmap the copy.
+        // Once the gateway withdraws its copy, it no longer counts that memory as used, but our
+        // mapping would keep it allocated. Spawn a task that unmaps the copy even if the handle is
+        // idle.
         let inner = Arc::downgrade(inner);
         tokio::spawn(async move {
             let _ = unmap_receiver.await;
@@ -214,9 +221,9 @@ impl ObjectHandle {
         Ok(length)
     }
 
-    /// Like [`ObjectHandle::read_at`], for a mapped object, and without awaiting. Returns `None` if
-    /// the caller must use `read_at` instead. The handle notices revoked access only while the
-    /// client's runtime is running.
+    /// A synchronous [`ObjectHandle::read_at`] for a mapped object. Returns `None` if the object is
+    /// not mapped or its data fails verification; the caller must then use `read_at`. If the
+    /// gateway revokes access, the handle notices only while the client's runtime is running.
     pub fn try_read_at(&self, offset: u64, destination: &mut [u8]) -> Option<usize> {
         let length = self.clamp_length(offset, destination.len());
         let is_valid = self
@@ -238,7 +245,8 @@ impl ObjectHandle {
         }
     }
 
-    /// Like [`ObjectHandle::read_at`], into GPU memory. Always uses a request.
+    /// Like [`ObjectHandle::read_at`], but reads into GPU memory. Always sends a request, even if
+    /// the object is loaded.
     pub async fn read_to_device(
         &self,
         offset: u64,
@@ -270,7 +278,7 @@ impl ObjectHandle {
 
     /// Returns the bytes of a range, clamped to the object's size. If the object is mapped, the
     /// result is a view of the mapping; otherwise it is a copy. A view stays valid and unchanged
-    /// for as long as it is held, even after the handle has ended.
+    /// for as long as it is held, even after the handle is closed or its session has ended.
     pub async fn view(&self, range: Range<u64>) -> Result<Bytes, Error> {
         if let Some(view) = self.try_view(range.clone()) {
             return Ok(view);
@@ -281,7 +289,7 @@ impl ObjectHandle {
         Ok(data.into())
     }
 
-    /// Like [`ObjectHandle::view`], but returns `None` instead of a copy.
+    /// Like [`ObjectHandle::view`], but returns `None` where that would have to copy the data.
     pub fn try_view(&self, range: Range<u64>) -> Option<Bytes> {
         let end = range.end.min(self.size());
         let (view, is_valid) = self.loaded_copy()?.view(range.start.min(end)..end)?;
@@ -324,7 +332,8 @@ impl ObjectHandle {
     /// Reads from the loaded copy, and returns the length. Returns `None` if the data must be read
     /// with a request instead.
     async fn read_one_sided(&self, offset: u64, destination: &mut [u8]) -> Option<usize> {
-        // A loop of mapped reads never waits, and would starve the task that receives revocations.
+        // Yield occasionally. Mapped reads never wait, so a loop of them would starve the task that
+        // receives the gateway's revocations.
         tokio::task::coop::consume_budget().await;
         if let Some(length) = self.try_read_at(offset, destination) {
             return Some(length);
@@ -337,7 +346,8 @@ impl ObjectHandle {
         self.record_validation(is_valid).then_some(length)
     }
 
-    /// Returns the options of a GET, or `None` if there is nothing to read.
+    /// Returns the options for a GET of this range of the opened version, or `None` if the range is
+    /// empty or past the end. Fails if the handle is closed.
     fn request_options(&self, offset: u64, length: usize) -> Result<Option<GetOptions>, Error> {
         self.binding()?;
         let length = self.clamp_length(offset, length) as u64;
@@ -410,7 +420,8 @@ impl ObjectHandle {
         }
     }
 
-    /// Prepares the next attempt of a failed read, or returns its final error.
+    /// Handles a failed read attempt: reopens the object if its handle or version is gone, and
+    /// waits for the retry delay. Returns the final error if the read must not be retried.
     async fn prepare_retry(
         &self,
         binding: &Arc<Binding>,

@@ -49,9 +49,9 @@ pub struct HostMemoryCounters {
     pub zero_copy_bytes: u64,
     /// Bytes that the CPU copied to or from caller-owned memory.
     pub copied_bytes: u64,
-    /// Number of memory registrations with a device.
+    /// Number of times that caller-owned memory was registered with an RDMA device.
     pub registrations: u64,
-    /// Bytes of caller memory that the client currently holds.
+    /// Bytes of caller-owned memory that the client currently keeps alive.
     pub held_bytes: u64,
 }
 
@@ -94,7 +94,8 @@ impl Client {
         }
     }
 
-    /// Returns `source` if this connection can send it, or else a copy in a client buffer.
+    /// Returns `source` if this connection can send it in place, or else a copy of it in a buffer
+    /// from the client's pool.
     pub(super) async fn ensure_sendable(
         &self,
         link: &Link,
@@ -112,7 +113,8 @@ impl Client {
     }
 
     /// Reads an object into memory that the RDMA device could not register, by reading chunks into
-    /// a client buffer and copying them. The future is boxed because the call is recursive.
+    /// a pool buffer and copying them. The future is boxed because this function and
+    /// `get_over_rdma` call each other.
     pub(super) fn get_by_copy<'a>(
         &'a self,
         link: &'a Arc<Link>,

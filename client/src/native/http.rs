@@ -38,7 +38,7 @@ use tenfour_types::native::{
 };
 use tenfour_types::{ChecksumKind, Headers};
 
-/// Maximum number of keys per page.
+/// Maximum number of keys that one listing request asks for.
 const PAGE_KEYS_MAX: u64 = 1000;
 
 /// An S3 client for one HTTP endpoint.
@@ -47,7 +47,8 @@ pub(crate) struct HttpClient {
     has_responded: AtomicBool,
 }
 
-/// Builds a request for an object, or for one of its versions.
+/// Builds a request for an object. `bucket` may end in a version selector; a version id in it
+/// becomes the `versionId` query parameter.
 fn http_object_request(
     method: Method,
     bucket: &str,
@@ -120,8 +121,8 @@ impl HttpClient {
         self.has_responded.load(Ordering::Relaxed)
     }
 
-    /// Sends a request. If `is_mutation` is set, a broken connection is reported as an unknown
-    /// outcome.
+    /// Sends a request. If `is_mutation` is set, a broken connection or a timeout is reported as
+    /// `Error::OutcomeUnknown` instead of `Error::Broken`.
     async fn send(
         &self,
         request: UnsignedRequest<'_>,
@@ -201,8 +202,8 @@ impl HttpClient {
         })
     }
 
-    /// Returns an object's metadata. As in the native protocol, a user who may not use the object's
-    /// encryption key gets the metadata without the checksums.
+    /// Returns an object's metadata. As in the native protocol, a user who lacks permission to use
+    /// the object's encryption key gets the metadata without the checksums.
     pub(super) async fn head(
         &self,
         bucket: &str,
@@ -215,9 +216,9 @@ impl HttpClient {
                 false,
             )
             .await;
-        // Requesting checksums needs access to the object's encryption key, which may be why the
-        // request was rejected. A HEAD error has no body to confirm that, so retry without
-        // checksums.
+        // The request may have been rejected only because it asks for checksums, which needs access
+        // to the object's encryption key. A HEAD error has no body that would say so, so retry
+        // without checksums.
         let may_lack_key_access = |failure: &Failure| {
             matches!(
                 failure.error.code(),
@@ -283,8 +284,8 @@ impl HttpClient {
         request.sha256 = Some(sha256_digest(body).await);
         request.body = Body::from(Bytes::from_owner(body.clone()));
         let response = self.send(request, true).await?;
-        // A response without an ETag did not come from an S3 server, so the PUT's outcome is
-        // unknown.
+        // A response without an ETag cannot have come from an S3 server (it may be a proxy's), so
+        // the PUT's outcome is unknown.
         let headers = response.headers();
         let etag = etag_from_headers(headers).ok_or_else(|| Failure::connection_broken(true))?;
         Ok((
@@ -338,7 +339,8 @@ impl HttpClient {
         xml::parse_buckets(&text).ok_or_else(unexpected_response)
     }
 
-    /// Returns one page of versions, and the continuation token.
+    /// Returns one page of versions, and the continuation token. The token is the version id marker
+    /// and the key marker, joined by a space.
     pub(super) async fn list_versions(
         &self,
         bucket: &str,

@@ -39,26 +39,29 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
-/// Lifetime of a request's grant. It is deliberately long, so that a grant does not expire while
-/// the gateway may use it.
+/// Lifetime of a request's grant. It is deliberately long, so that a grant never expires while the
+/// gateway may still use it. Grants are normally revoked when the response arrives.
 pub(super) const GRANT_TTL: Duration = Duration::from_secs(24 * 3600);
 /// Maximum size of one grant, in bytes.
 pub(super) const GRANT_BYTES_MAX: usize = 1 << 30;
 const SECONDS_PER_DAY: u64 = 24 * 3600;
 
-/// A message from the gateway for one request.
+/// What a pending request receives: a message from the gateway, or the loss of the connection.
 pub(super) enum Event {
-    /// The index of a chunk of a push-mode PUT, and the gateway memory to write it to.
+    /// The index of a chunk of a `PutMode::Push` PUT, and the gateway memory that the client must
+    /// write that chunk to.
     ChunkDestination(u32, Remote),
-    /// A batch of listing entries.
+    /// The next entries of an object listing.
     Entries(Vec<Entry>),
-    /// A batch of version listing entries.
+    /// The next entries of a version listing.
     Versions(Vec<VersionEntry>),
     /// The results of the next items of a batch.
     ItemResults(Vec<ItemResult>),
-    /// Chunks of a direct read, for which the gateway needs grants.
+    /// In a direct read, the chunks that the gateway has assigned to nodes. The client must reply
+    /// with a grant for each.
     Assigned(Vec<Chunk>),
-    /// The offset and digests of adjacent chunks of a direct read that have been written.
+    /// In a direct read, consecutive chunks have been written to the client's buffer. Holds the
+    /// first chunk's offset, and each chunk's digest.
     Delivered(u64, Vec<[u8; 32]>),
     /// The final response, with the request's grants.
     Reply(Box<Reply>),
@@ -72,7 +75,7 @@ pub(super) struct Reply {
     pub(super) grants: RequestGrants,
 }
 
-/// The memory granted to the gateway for a request.
+/// The client memory that the gateway may access for one request.
 #[derive(Default)]
 pub(super) struct RequestGrants {
     pub(super) write_grant: Option<Grant<Open>>,
@@ -91,8 +94,9 @@ impl RequestGrants {
     }
 }
 
-/// Marks a loaded copy as withdrawn when dropped. The guard is dropped when the gateway withdraws
-/// the copy, the handle is closed, or the connection ends.
+/// Marks a gateway's in-memory copy of an open object as withdrawn when dropped. The guard is
+/// dropped when the gateway withdraws the copy, the object handle is closed, or the connection
+/// ends.
 pub(super) struct CopyGuard {
     pub(super) is_withdrawn: Arc<AtomicBool>,
     /// Dropping this sender wakes the task that unmaps the copy.
@@ -118,9 +122,10 @@ impl From<UnsentRequest> for Failure {
 }
 
 pub(super) struct PendingRequest {
-    /// Sends events to the caller. The channel is unbounded, but the protocol limits the queue.
-    /// Besides the final response, a request has at most 4 chunk messages, 16 listing messages, the
-    /// results of one batch, or one message per stripe in a direct read's window.
+    /// Sends events to the caller. The channel is unbounded, but the protocol limits how many
+    /// events can be queued: besides the final response, at most 4 chunk destinations, 16 listing
+    /// messages, the results of one batch, or one message for each stripe that a direct read has in
+    /// flight.
     pub(super) events: mpsc::UnboundedSender<Event>,
     pub(super) grants: RequestGrants,
     pub(super) _permit: OwnedSemaphorePermit,
@@ -131,7 +136,8 @@ pub(super) struct LinkCore {
     pub(super) connection: Connection,
     state: Mutex<LinkState>,
     pub(super) transport_name: String,
-    /// Set if the gateway offers direct reads.
+    /// The connections to storage nodes for direct reads. `None` if the gateway does not offer
+    /// direct reads, or this connection is encrypted.
     pub(super) nodes: Option<Arc<NodeLinks>>,
 }
 
@@ -142,9 +148,11 @@ pub(super) struct LinkState {
     pub(super) is_dead: bool,
     /// The gateway is shutting down: it completes requests in flight, but accepts no new ones.
     pub(super) is_stopping: bool,
-    /// Time at which the current series of consecutive `ServiceUnavailable` responses started.
+    /// When the gateway's current run of consecutive `ServiceUnavailable` responses started. `None`
+    /// if its last response was something else.
     pub(super) unavailable_since: Option<Instant>,
-    /// The loaded copies that may be read one-sidedly, by handle.
+    /// The gateway's in-memory copies of open objects that this client may read one-sided, by
+    /// object handle id.
     pub(super) loaded_copies: HashMap<u64, CopyGuard>,
     last_request_id: u32,
 }
@@ -155,7 +163,7 @@ impl LinkCore {
     }
 }
 
-/// An authenticated connection.
+/// An authenticated connection to a gateway.
 pub(crate) struct Link {
     pub(super) core: Arc<LinkCore>,
     pub(super) digest_kind: DigestKind,
@@ -163,7 +171,7 @@ pub(crate) struct Link {
     pub(super) supports_batches: tokio::sync::OnceCell<bool>,
     sealer: tokio::sync::Mutex<Sealer>,
     request_permits: Arc<Semaphore>,
-    /// Sent with object requests; set only if the connection is encrypted.
+    /// The SSE-C key that is sent with object requests. Never set on an unencrypted connection.
     customer_key: Option<CustomerKey>,
     receive_task: JoinHandle<()>,
 }
@@ -330,7 +338,8 @@ impl Link {
         &self.core.transport_name
     }
 
-    /// Adds a request to the table of pending requests, without sending it.
+    /// Adds a request to the table of pending requests, without sending it. Waits if the gateway's
+    /// limit on requests in flight has been reached.
     pub(super) async fn register_call(
         self: &Arc<Self>,
         grants: RequestGrants,
@@ -407,8 +416,9 @@ impl Link {
         Ok(())
     }
 
-    /// Writes a message, followed by the object's data, to a slot in the gateway. The slot's
-    /// contents are first assembled in `staging`, which must have exactly their length.
+    /// Writes a request message, followed by the object's data, to a slot in the gateway's memory.
+    /// Both are first copied into `staging`, whose length must be exactly
+    /// `slot_body_offset(message.len()) + content.len()`.
     async fn write_slot(
         &self,
         mut staging: Buffer,
@@ -456,8 +466,8 @@ impl Link {
 }
 
 /// Reserves a slot for one request. If the guard is dropped before the slot is written, the slot
-/// goes back on the free list. It would otherwise be lost, because the gateway grants a slot again
-/// only after a write to it.
+/// goes back on the free list. It would otherwise be lost, because the gateway hands a slot back
+/// only in its reply to a request that was written to it.
 pub(super) struct SlotGuard<'a> {
     core: &'a LinkCore,
     slot: Slot,

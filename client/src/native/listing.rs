@@ -1,4 +1,4 @@
-//! Object listings, which the gateway streams in batches.
+//! Object listings, whose entries the gateway streams in a series of messages.
 
 use super::config::ListOptions;
 use super::error::{Error, Failure, unexpected_response};
@@ -34,9 +34,9 @@ impl Client {
         self.with_retries(&mut attempts, attempt_once).await
     }
 
-    /// Lists keys, passing each batch to `on_entries`. A slow callback applies backpressure to the
-    /// gateway. Once a batch has been delivered, a failure is no longer retried. Returns the
-    /// continuation token, if there are more keys.
+    /// Lists keys, passing the entries to `on_entries` in batches as they arrive. A slow callback
+    /// applies backpressure to the gateway. Once `on_entries` has been called, a failure is no
+    /// longer retried. Returns the continuation token, if there are more keys.
     pub async fn list_each(
         &self,
         bucket: &str,
@@ -84,8 +84,9 @@ impl Client {
         self.stream_over_rdma(link, bucket, options, on_event).await
     }
 
-    /// Streams a listing of objects or versions. `on_event` returns the number of entries in an
-    /// event, or `None` for an unexpected kind of event.
+    /// Streams a listing of objects or versions. `on_event` consumes an event's entries and returns
+    /// their number, or returns `None` for an unexpected kind of event. Returns the continuation
+    /// token and the transports used.
     pub(super) async fn stream_over_rdma(
         &self,
         link: &Arc<Link>,

@@ -99,8 +99,8 @@ struct ClientInner {
 }
 
 impl Client {
-    /// Registers memory and connects to the first reachable gateway. If no gateway is reachable,
-    /// falls back to HTTP if configured, or else retries for up to
+    /// Registers the buffer pool and connects to the first reachable gateway. If no gateway is
+    /// reachable, falls back to HTTP if configured, or else retries for up to
     /// [`ClientConfig::connect_deadline`].
     pub async fn connect(mut config: ClientConfig) -> Result<Self, Error> {
         config.resolve_encryption()?;
@@ -124,8 +124,8 @@ impl Client {
         if providers.is_empty()
             || (config.fallback_http.is_some() && !providers.contains(&Provider::Tcp))
         {
-            // The transport domain also supplies the buffer pool, so the domain needs a provider
-            // even if all calls go over HTTP.
+            // The buffer pool belongs to the `Domain`, which cannot be opened without a transport
+            // provider. So add TCP even if all calls go over HTTP.
             providers.push(Provider::Tcp);
         }
         let handshake_key = ClusterKey::from_bytes(PUBLIC_HANDSHAKE_KEY);
@@ -167,7 +167,8 @@ impl Client {
         Ok(client)
     }
 
-    /// Leases a buffer of `bytes` from the registered pool, waiting until enough is free.
+    /// Allocates a buffer of `bytes` bytes from the pool of registered memory, waiting until enough
+    /// is free. Dropping the buffer returns it to the pool.
     pub async fn buffer(&self, bytes: usize) -> Result<Buffer, Error> {
         Ok(self.inner.domain.pool().lease(bytes).await?)
     }

@@ -1,7 +1,9 @@
-//! A session's connections to the nodes, over which it receives the chunks of direct reads.
+//! The client's connections to storage nodes, over which it receives the chunks of direct reads.
+//! They belong to one gateway session.
 //!
 //! The client connects to a node the first time that node is assigned a chunk. If that fails, the
-//! gateway sends the node's chunks, and the client tries again with exponential backoff.
+//! gateway relays the node's chunks, and the client retries the connection with exponential
+//! backoff.
 
 use std::collections::HashMap;
 use std::os::fd::{AsRawFd as _, RawFd};
@@ -15,12 +17,13 @@ use tokio::time::{Instant, timeout_at};
 
 /// Timeout for connecting to one endpoint of a node.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long reads wait for a connection attempt, unless the previous attempt failed.
+/// How long reads wait for a connection attempt before they let the gateway relay the node's
+/// chunks. They do not wait at all if the previous attempt failed.
 const CONNECT_WAIT: Duration = Duration::from_secs(1);
 /// Initial and maximum delay before another attempt to connect to a node.
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(64));
 
-/// A connection to a node, and the id by which the node knows it.
+/// A connection to a node, and the id that the node assigned to that connection.
 #[derive(Clone)]
 pub(super) struct NodeLink {
     pub(super) connection: Connection,
@@ -37,8 +40,9 @@ pub(super) struct NodeLinks {
 #[derive(Default)]
 struct State {
     nodes: HashMap<NodeId, NodeState>,
-    /// Reads do not ask for direct delivery before this time, so that a client without a route to
-    /// the nodes is not delayed. Set when a connection attempt fails while no node is connected.
+    /// Until this time, reads do not ask the gateway for a direct read, so that a client that
+    /// cannot reach the nodes is not delayed. Set when a node fails while no other node is
+    /// connected.
     suspended_until: Option<Instant>,
 }
 
@@ -80,7 +84,7 @@ impl NodeLinks {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether a read into a buffer of this size should ask for direct delivery.
+    /// Returns whether a read into a buffer of this size should ask the gateway for a direct read.
     pub(super) fn should_request(&self, buffer_bytes: usize) -> bool {
         buffer_bytes as u64 >= self.offer.min_bytes
             && self
@@ -99,7 +103,8 @@ impl NodeLinks {
         self.state().nodes.get(&node_id)?.live_link().cloned()
     }
 
-    /// Connects to each given node, unless it is already connected or its backoff has not expired.
+    /// Starts connecting to each given node that is not connected and not in backoff, and waits up
+    /// to `CONNECT_WAIT` for those attempts.
     pub(super) async fn connect(self: &Arc<Self>, node_ids: Vec<NodeId>) {
         let attempts: Vec<_> = node_ids
             .into_iter()
@@ -110,7 +115,9 @@ impl NodeLinks {
         }
     }
 
-    /// Starts an attempt if one is due. Returns the running attempt, if reads should wait for it.
+    /// Starts a connection attempt, unless the node is connected, in backoff, or has one running.
+    /// Returns the running attempt for reads to wait on, or `None` if there is none or the previous
+    /// attempt failed.
     fn start_connecting(
         self: &Arc<Self>,
         node_id: NodeId,
@@ -195,7 +202,8 @@ impl NodeLinks {
         self.state().nodes.clear();
     }
 
-    /// See [`crate::native::Client::lifelines`].
+    /// Returns the file descriptors by which the nodes detect that this process has exited; see
+    /// [`crate::native::Client::lifelines`].
     pub(super) fn lifelines(&self) -> Vec<RawFd> {
         let Ok(state) = self.state.try_lock() else {
             return Vec::new();

@@ -18,8 +18,9 @@ use tenfour_types::native::{
 use tenfour_types::{Scaled as _, Wire as _};
 use tokio::time::timeout;
 
-/// The result of a PUT, and the new version's id. The id is set only if the caller asked for it and
-/// the bucket is versioned.
+/// The result of a PUT, and the new version's id. The id is set only if the bucket is versioned.
+/// Over the native protocol, the request must also have asked for it with
+/// `VersionSelector::ReportVersions`.
 pub(super) type StoredVersion = (Stored, Option<String>);
 
 impl Client {
@@ -296,7 +297,8 @@ impl PutAttempt<'_> {
     }
 }
 
-/// Waits for the response, after the gateway has been given access to the whole body.
+/// Waits for the response to a PUT whose whole body the gateway has received or can read. A broken
+/// connection then leaves the outcome unknown.
 pub(super) async fn await_put_response(
     client: &Client,
     link: &Link,

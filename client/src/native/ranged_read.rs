@@ -10,15 +10,16 @@ use std::ops;
 use std::sync::Arc;
 use tenfour_types::native::{Conditions, Range, Tag};
 
-/// A pinned object version, and the byte range to read from it.
+/// A read that is split into several GETs: the object's metadata from an initial HEAD, whose ETag
+/// every GET requires, and the byte range to read.
 pub(super) struct PinnedVersion {
     head: Head,
     bytes: usize,
 }
 
 impl PinnedVersion {
-    /// Pins the object's current version with a HEAD. Fails if the requested range does not fit in
-    /// `capacity` bytes.
+    /// Sends a HEAD to learn the object's current ETag and the range to read. Fails if that range
+    /// does not fit in `capacity` bytes.
     pub(super) async fn pin_current(
         client: &Client,
         link: &Arc<Link>,
@@ -32,7 +33,8 @@ impl PinnedVersion {
         )
     }
 
-    /// Pins the version that `head` describes.
+    /// Plans the read of the version and range that `head` describes. Fails if the range does not
+    /// fit in `capacity` bytes.
     pub(super) fn from_head(head: Head, capacity: usize) -> Result<Self, Failure> {
         let range_len = head.range.1.saturating_sub(head.range.0);
         let bytes = usize::try_from(range_len)
@@ -72,7 +74,7 @@ impl PinnedVersion {
         }
     }
 
-    /// Checks the result of reading a chunk.
+    /// Checks that a chunk's GET succeeded and returned the requested range.
     pub(super) fn check_chunk(
         &self,
         chunk: &ops::Range<usize>,

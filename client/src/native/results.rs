@@ -55,7 +55,8 @@ pub struct Stored {
 pub struct Completed {
     /// ETag of the object.
     pub etag: ETag,
-    /// Checksum of the object; not reported if the upload had already been completed.
+    /// Checksum of the object. `None` if the object has none, or if an earlier request had already
+    /// completed the upload.
     pub checksum: Option<Checksum>,
     /// The transports used.
     pub served: Served,
@@ -111,7 +112,7 @@ impl Got {
             Range::Last(suffix_len) => (size.saturating_sub(suffix_len), size),
             Range::Part(_) => self.range,
         };
-        // If `If-Range` does not match, the whole object is returned.
+        // If the `If-Range` condition does not match, the server returns the whole object.
         let is_expected = self.range == requested_range
             || (options.if_range.is_some() && self.range == whole_object);
         if is_expected {

@@ -97,9 +97,9 @@ impl RetryState {
             .first_failure_time
             .is_some_and(|first_failure_time| first_failure_time.elapsed() < self.retry_timeout);
         self.first_failure_time.get_or_insert_with(Instant::now);
-        // To allow for a gateway restart, failures within the retry timeout do not count against
-        // the attempt limit. Corrupt data does not suggest a restart, so that failure always
-        // counts.
+        // To allow for a gateway restart, failures within `retry_timeout` of the first failure do
+        // not count against the attempt limit. Corrupt data does not suggest a restart, so that
+        // failure always counts.
         self.attempts_left -=
             u32::from(!is_within_timeout || matches!(failure.error, Error::Corrupt));
         let may_have_applied = failure.may_have_applied && self.safety != RetrySafety::ReadOnly;
@@ -129,8 +129,9 @@ impl RetryState {
 impl Client {
     /// Repeats a call until it succeeds, fails permanently, or runs out of attempts.
     ///
-    /// `attempt_once` is not an `AsyncFnMut`. The compiler cannot prove that a future holding a
-    /// borrowing async closure is `Send`, so callers would be unable to spawn the call.
+    /// `attempt_once` is deliberately a closure that returns a future, and not an `AsyncFnMut`: the
+    /// compiler cannot prove that a future holding a borrowing async closure is `Send`, so callers
+    /// would be unable to spawn the call.
     pub(super) async fn with_retries<'a, T, C: Future<Output = Result<T, Failure>>>(
         &'a self,
         retry_state: &mut RetryState,

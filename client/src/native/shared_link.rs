@@ -19,10 +19,12 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-/// For calls that have a fallback: the minimum time between a failed connection attempt and the
-/// next one.
+/// Minimum time from a failed connection attempt to the next one, while calls have a fallback. Also
+/// the minimum time between two failovers to another gateway.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum time that calls with a fallback wait for a connection attempt, measured from its start.
+/// Maximum time that calls with a fallback wait for a connection attempt, measured from the
+/// attempt's start. Also how long a gateway must keep returning `ServiceUnavailable` before the
+/// client fails over.
 const FALLBACK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Age at which a connection is replaced. This is one hour before the gateway ends the connection's
 /// session, so that calls in flight have time to finish.
@@ -38,9 +40,10 @@ pub(crate) enum Route<'a> {
 #[derive(Default)]
 pub(super) struct SharedLink {
     link: Option<Arc<Link>>,
-    /// When the link has to be replaced.
+    /// When `link` reaches `LINK_MAX_AGE` and has to be replaced.
     pub(super) replacement_time: Option<Instant>,
-    /// Index of the endpoint that last accepted a connection.
+    /// Index of the endpoint to try first: the last one that accepted a connection, or the next one
+    /// after a failover.
     endpoint_index: usize,
     pending_connect: Option<PendingConnect>,
     /// Whether any gateway has ever accepted a connection.
@@ -70,11 +73,11 @@ impl PendingConnect {
 }
 
 impl SharedLink {
-    /// Returns the endpoints to try, starting with the last one that accepted a connection.
+    /// Returns the endpoints to try, with their indexes, starting at `endpoint_index`.
     ///
-    /// While the current connection still works, returns only that connection's endpoint, even if
-    /// its gateway has no capacity for a second connection. The client keeps retrying that endpoint
-    /// until it connects or the session ends.
+    /// While the current connection still works and is only being renewed, returns only that
+    /// connection's endpoint. If that gateway has no capacity for a second connection, the client
+    /// keeps retrying it until it connects or the current session ends.
     fn endpoints_to_try(&self, endpoints: &[Endpoint]) -> Vec<(usize, Endpoint)> {
         let endpoint_count = if self.link.is_some() {
             1
@@ -138,8 +141,8 @@ impl ClientInner {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Spawns a task that connects to a gateway. The task stops once no caller is waiting for its
-    /// result.
+    /// Spawns a task that connects to a gateway. The task keeps running if the calls stop waiting
+    /// for it, and is abandoned only when the client is dropped.
     fn connect(self: &Arc<Self>, shared_link: &mut SharedLink) -> PendingConnect {
         let (sender, result) = watch::channel(Err(Error::Broken));
         let pending_connect = PendingConnect {
@@ -161,7 +164,7 @@ impl ClientInner {
             if let Some(inner) = inner.upgrade() {
                 inner.shared_link().record_connect_result(&result);
             }
-            // Sending fails if no caller is waiting any more.
+            // Sending fails if no caller is waiting any more, which is harmless.
             let _ = sender.send(result.map(|(link, _)| link));
         });
         pending_connect
@@ -219,8 +222,8 @@ impl Client {
         self.route_with_timeout(FALLBACK_TIMEOUT.scaled()).await
     }
 
-    /// Like `route`, but a call that has a fallback waits at most `max_wait` for a connection
-    /// attempt.
+    /// Like `route`, but a call that has a fallback waits for a connection attempt until `max_wait`
+    /// after the attempt started, instead of `FALLBACK_TIMEOUT`.
     pub(super) async fn route_with_timeout(
         &self,
         max_wait: Duration,

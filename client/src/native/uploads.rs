@@ -45,7 +45,8 @@ impl Client {
         self.with_retries(&mut retry_state, attempt_once).await
     }
 
-    /// Stores `body` as part `number` (1 to 10,000) of an upload.
+    /// Stores `body` as one part of a multipart upload. `number` is the part number, from 1 to
+    /// 10,000.
     pub async fn upload_part(
         &self,
         bucket: &str,
@@ -80,7 +81,8 @@ impl Client {
             .0)
     }
 
-    /// Like `complete_upload`, but `bucket` may have a version selector appended.
+    /// Like `complete_upload`, but `bucket` may have a `VersionSelector` appended. Also returns the
+    /// new version's id, if the gateway reports one.
     pub(super) async fn complete_resource(
         &self,
         bucket: &str,

@@ -1,8 +1,8 @@
 //! Object versioning: variants of the object calls that address one version, or return the version
 //! that they created.
 //!
-//! A gateway without versioning support rejects reads and deletes of a version. It stores objects
-//! as usual, but returns no version id.
+//! A gateway without versioning support rejects reads and deletes of a specific version. Writes to
+//! such a gateway succeed, but return no version id.
 
 use super::config::{CompleteOptions, GetOptions, ListOptions, PutOptions};
 use super::error::Error;
@@ -14,8 +14,9 @@ use tenfour_rdma::Frozen;
 use tenfour_types::BucketName;
 use tenfour_types::native::{NamedPart, Precondition, Refusal, Retry, VersionSelector};
 
-/// Returns whether `error` means that the gateway is too old to support versions. Such a gateway
-/// treats the version selector as part of the bucket name, and rejects that name as invalid.
+/// Returns whether `error` means that the gateway is too old to support object versioning.
+/// `resource` is the request's bucket name with a `VersionSelector` appended. An old gateway treats
+/// the selector as part of the name, and rejects that name as invalid.
 pub(super) fn is_unsupported_by_gateway(resource: &str, error: &Error) -> bool {
     let (bucket, selector) = VersionSelector::split(resource);
     selector != VersionSelector::None
@@ -114,7 +115,8 @@ impl Client {
     }
 
     /// Permanently deletes `version` or, if it is `None`, deletes the object as
-    /// [`Client::delete_object`] does. Returns the deleted version or the new delete marker.
+    /// [`Client::delete_object`] does. The result identifies the deleted version or the new delete
+    /// marker.
     pub async fn delete_version(
         &self,
         bucket: &str,
@@ -139,8 +141,8 @@ impl Client {
         }
     }
 
-    /// Lists versions and delete markers. The result is held in memory, so limit it with
-    /// `options.most`. Over HTTP, a page has at most 1,000 entries.
+    /// Lists versions and delete markers. The whole result is held in memory; `options.most` limits
+    /// the number of entries. Over HTTP, a page has at most 1,000 entries.
     pub async fn list_versions(
         &self,
         bucket: &str,

@@ -53,7 +53,8 @@ impl TokenConnection<'_> {
         &self.queue_pair
     }
 
-    /// Builds the token that describes memory exposed to the gateway over this connection.
+    /// Builds the request token for `bytes` bytes of client memory at `remote`, which must be
+    /// exposed to the gateway on this connection.
     pub fn token(&self, remote: RemoteAddress, bytes: u64) -> RcToken {
         RcToken {
             session: self.session,
@@ -126,8 +127,8 @@ impl TokenConnection<'_> {
         })
     }
 
-    /// Reads an object, or a range of it, into a buffer. The buffer is also returned on error,
-    /// unless the RDMA device failed to release it.
+    /// Reads an object, or a range of it, into `destination`. On error the buffer is handed back
+    /// too, unless the RDMA device failed to grant or revoke the gateway's access to it.
     pub async fn get_object(
         &self,
         bucket: &str,

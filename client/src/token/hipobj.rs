@@ -23,12 +23,13 @@ use tokio::time::{sleep, timeout};
 /// How long the client waits after sending `ready` before it writes, so that the gateway can
 /// connect its queue pair. Packets that arrive earlier would be lost and have to be retransmitted.
 const CONNECT_GRACE_PERIOD: Duration = Duration::from_millis(100);
-/// How long to wait for the local completion of the last WRITE, after the gateway reports that it
-/// has written everything.
+/// How long a GET waits for the receive completion of the gateway's last WRITE, after the gateway
+/// has reported over HTTP that it wrote everything.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl TokenClient {
-    /// Stores `body` as an object or, if `part` gives an upload id and part number, as a part.
+    /// Stores `body` using a negotiated (`hipobj-rc-v2`) transfer: as an object or, if `part` gives
+    /// an upload id and part number, as a part of a multipart upload.
     pub async fn put_agreed(
         &self,
         (bucket, key): (&str, &str),
@@ -89,7 +90,8 @@ impl TokenClient {
         })
     }
 
-    /// Reads `destination.len()` bytes of an object, starting at `offset`.
+    /// Reads `destination.len()` bytes of an object, starting at `offset`, using a negotiated
+    /// (`hipobj-rc-v2`) transfer.
     pub async fn get_agreed(
         &self,
         (bucket, key): (&str, &str),
@@ -116,7 +118,8 @@ impl TokenClient {
                 (request_target, requested_bytes, offset),
             )
             .await;
-        // The data is stable only once the gateway's access has been revoked.
+        // Revoke the gateway's access before using the data; until then the gateway can still
+        // overwrite it.
         let buffer = grant.revoke();
         match (result, buffer) {
             (Ok(headers), Some(buffer)) => {

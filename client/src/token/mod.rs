@@ -2,11 +2,12 @@
 //! are sent over HTTP. Bodies move between the gateway and the client's registered memory over an
 //! RDMA reliable connection.
 //!
-//! There are two protocols: a [`TokenConnection`] for many requests (`/.s3rdma-rc/connect`), and
-//! individually negotiated transfers (`hipobj-rc-v2`, [`TokenClient::put_agreed`],
-//! [`TokenClient::get_agreed`]). Other vendors' clients use these protocols, and this module exists
-//! to test them. Applications should prefer [`crate::native`], which needs no HTTP, authenticates
-//! every message, and also runs over `shm` and `tcp`.
+//! There are two protocols. In `s3rdma-rc`, one [`TokenConnection`] serves many requests
+//! (`/.s3rdma-rc/connect`). In `hipobj-rc-v2`, each transfer is negotiated separately
+//! ([`TokenClient::put_agreed`], [`TokenClient::get_agreed`]). Other vendors' clients use these
+//! protocols, and this module exists to test the gateway's support for them. Applications should
+//! prefer [`crate::native`], which needs no HTTP, authenticates every message, and also runs over
+//! `shm` and `tcp`.
 //!
 //! This client never retries, and never falls back to HTTP bodies: if RDMA is unavailable, calls
 //! fail. [`TokenClient::open`] fails if `tenfour-rdma` was built without the `verbs` feature.
@@ -46,7 +47,7 @@ pub struct TokenClientConfig {
     pub pool_bytes: usize,
     /// The IP address of the RDMA device to use. By default, the first device is used.
     pub address: Option<IpAddr>,
-    /// Timing parameters of the RDMA device.
+    /// Timeouts, retry counts and traffic class of the RDMA connections.
     pub tunables: Tunables,
 }
 
@@ -85,7 +86,8 @@ pub enum TokenCallError {
     /// No registered memory is available.
     #[error(transparent)]
     Memory(#[from] LeaseError),
-    /// A queue pair could not be created or connected, or the memory belongs to another client.
+    /// A queue pair could not be created or connected, or the buffer was allocated by another
+    /// `TokenClient`.
     #[error(transparent)]
     Device(#[from] ForeignError),
     /// The gateway rejected the request, or could not be reached.
@@ -208,7 +210,7 @@ impl TokenClient {
         self.domain.pool().free_bytes()
     }
 
-    /// Sends a request without a body, and returns the response headers.
+    /// Sends a request without an HTTP body, and returns the response headers.
     async fn send_request(
         &self,
         method: Method,

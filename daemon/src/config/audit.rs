@@ -30,8 +30,8 @@ pub struct AuditSection {
     /// File with the token to send to the webhook.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token_file: Option<PathBuf>,
-    /// What the gateway does while the log cannot be written. With `drop`, it serves requests and
-    /// discards their log entries. With `refuse`, it rejects the requests.
+    /// What the gateway does while the audit log cannot be written. With `drop`, it keeps serving
+    /// requests and discards their log entries. With `refuse`, it rejects new requests.
     #[serde(default = "defaults::audit_on_failure")]
     pub on_failure: String,
 }

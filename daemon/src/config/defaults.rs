@@ -13,7 +13,7 @@ pub(crate) fn staging() -> ByteSize {
 pub(crate) fn token_memory() -> ByteSize {
     ByteSize::mib(64)
 }
-/// Default segment size of a node's disks.
+/// Default size of the segments in which a node stores shards on its disks.
 pub fn segment() -> ByteSize {
     ByteSize(tenfour_node::config::SEGMENT_BYTES_DEFAULT.into())
 }
@@ -53,7 +53,7 @@ pub(crate) fn backup_every() -> Period {
 pub(crate) fn backups_kept() -> Period {
     Period(Duration::from_hours(24))
 }
-/// Default length of a day in lifecycle rules.
+/// Default duration that lifecycle rules count as one day.
 pub fn lifecycle_day() -> Period {
     Period(Duration::from_hours(24))
 }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 use tenfour_outbound::events::{EventTarget, Token};
 
-/// The file given to `tenfour up --events`.
+/// Contents of the file passed to `tenfour up --events`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct EventsFile {
@@ -38,7 +38,8 @@ pub struct EventsSection {
 }
 
 impl EventsSection {
-    /// Returns the name and the target. Fails unless exactly one kind of target is configured.
+    /// Returns the target's name and its `EventTarget`. Fails unless exactly one of webhook, NATS
+    /// and Kafka is configured.
     pub fn to_named_target(&self) -> Result<(String, EventTarget)> {
         let target = match self.clone() {
             Self {

@@ -7,13 +7,14 @@
 use anyhow::anyhow;
 use std::path::Path;
 
-/// Node options that are valid only in a shared file. They are expanded before validation, so serde
-/// does not list them as known fields.
+/// Node options that are valid only in a shared file (the `cluster.toml` that all hosts use). They
+/// become `[[target]]` sections before validation, so serde's list of known fields omits them.
 const DISK_OPTIONS: [&str; 3] = ["disks", "capacity", "disk_ids"];
 /// Minimum Jaro-Winkler similarity for a name to be suggested.
 const SIMILARITY_MIN: f64 = 0.8;
 
-/// Rewrites an error about an option of the file at `path`. Returns other errors unchanged.
+/// If `error` is a TOML error about an option in the file at `path`, adds the line number and a
+/// hint. Returns other errors unchanged.
 pub fn with_hints(error: anyhow::Error, path: &Path) -> anyhow::Error {
     let Some(toml_error) = error.downcast_ref::<toml::de::Error>() else {
         return error;
@@ -61,8 +62,8 @@ fn add_hints_to_message(message: &str, text: &str) -> String {
     }
 }
 
-/// Returns a prefix such as `line 7: ` for the lines that set `name`; the prefix is empty if no
-/// line or more than three lines set it.
+/// Returns a message prefix such as `line 7: ` or `line 7 or 9: `, listing the lines of `text` that
+/// set the option `name`. Returns an empty string if there are no such lines, or more than three.
 fn line_number_prefix(name: &str, text: &str) -> String {
     let sets_option = |line: &str| {
         let code = line.split('#').next().unwrap_or_default().trim();

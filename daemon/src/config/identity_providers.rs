@@ -9,7 +9,7 @@ use tenfour_admin::IdentityProviderConfig;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct IdentityProviderSection {
-    /// The issuer's URL, as registered with IAM.
+    /// The provider's issuer URL, as registered through the IAM API.
     pub url: String,
     /// PEM file with the CA certificates to trust for this provider, instead of the system's.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -23,8 +23,8 @@ pub struct IdentityProviderSection {
     pub jwks_url: Option<String>,
 }
 
-/// Builds the identity provider configurations, validating the sections and the files that they
-/// name.
+/// Validates the sections and the CA and token files that they refer to, and converts them to
+/// identity provider configurations.
 pub fn identity_provider_configs(
     sections: &[IdentityProviderSection],
 ) -> Result<Vec<IdentityProviderConfig>> {

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use tenfour_kms::service::{EngineConfig, ServiceConfig, Services};
 use tenfour_report::units::Period;
 
-/// The file given to `tenfour up --kms`.
+/// Contents of the file passed to `tenfour up --kms`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct KmsFile {
@@ -40,12 +40,13 @@ pub struct KmsSection {
     /// File with the `access_key` and `secret_key` for the `aws` endpoint.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub credentials_file: Option<PathBuf>,
-    /// Profile in `credentials_file`. Defaults to `default`, or to the only profile.
+    /// Profile to use from `credentials_file`. Defaults to the profile named `default`, or to the
+    /// only profile in the file.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub profile: Option<String>,
     /// Ids of the keys that this service holds; `*` matches any key that no other service lists.
     pub keys: Vec<String>,
-    /// The key to use when a request names none.
+    /// The key to use when an SSE-KMS request gives no key id.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub default_key: Option<String>,
     /// PEM file with the CA certificates to trust for this service.
@@ -54,13 +55,14 @@ pub struct KmsSection {
     /// Timeout of each request attempt.
     #[serde(default = "defaults::kms_timeout")]
     pub timeout: Period,
-    /// How long unwrapped keys are cached in memory.
+    /// How long keys that this service has unwrapped are cached in memory.
     #[serde(default = "defaults::kms_cache")]
     pub cache: Period,
 }
 
 impl KmsSection {
-    /// Builds the service configuration. Fails unless exactly one kind of service is configured.
+    /// Builds the service configuration. Fails unless the section sets either the `vault` options
+    /// or the `aws` options, and not both.
     pub fn to_service_config(&self) -> Result<ServiceConfig> {
         let (url, engine) = match self.clone() {
             Self {
@@ -142,7 +144,8 @@ pub fn read_kms_file(config_path: &Path) -> Result<Vec<KmsSection>> {
     Ok(sections)
 }
 
-/// Builds all service configurations, and checks that they are consistent with each other.
+/// Builds the configuration of each key service, and rejects conflicts such as a key id that two
+/// services list.
 pub fn service_configs(sections: &[KmsSection]) -> Result<Vec<ServiceConfig>> {
     let services: Vec<_> = sections
         .iter()

@@ -53,7 +53,8 @@ pub fn load_known_replicas(config_path: &Path, cluster_id: &str) -> Vec<HostPort
 }
 
 impl ClusterSection {
-    /// Prepends the addresses cached next to `config_path` to the configured addresses.
+    /// Merges the cached replica addresses into `metadata`: cached addresses first, then the
+    /// configured ones that are not in the cache.
     pub fn add_known_replicas(&mut self, config_path: &Path) {
         let mut replicas = load_known_replicas(config_path, &self.id);
         let configured_replicas = self

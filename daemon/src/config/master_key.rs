@@ -21,8 +21,8 @@ const CREDENTIAL_NAME: &str = "tenfour-master-key";
 const MASTER_KEY_ENV_VAR: &str = "TENFOUR_MASTER_KEY";
 const KEY_FILE_BYTES_MAX: u64 = 64 << 10;
 
-/// Loads the master keys from `file` if given, otherwise from the systemd credential or the
-/// environment variable. Returns an empty set if there is no source.
+/// Loads the master keys from `file` if given, otherwise from the systemd credential or
+/// `TENFOUR_MASTER_KEY`. Returns an empty set if none of these is set.
 pub fn load_master_keys(file: Option<&Path>) -> Result<MasterKeys> {
     if let Some(path) = file {
         return read_key_file(path);
@@ -38,8 +38,8 @@ pub fn load_master_keys(file: Option<&Path>) -> Result<MasterKeys> {
     }
 }
 
-/// The encryption key settings in a gateway's configuration file. They are empty in the files of
-/// other roles.
+/// The encryption key settings in a gateway's configuration file. Reading a node's or metadata
+/// replica's file yields empty settings.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct GatewayKeys {
@@ -51,8 +51,9 @@ impl ProcessFile for GatewayKeys {
     const ROLE: &'static str = "gateway";
 }
 
-/// Reads the encryption key settings from one process's configuration file, or from this host's
-/// gateway section in the `cluster.toml` that all hosts share.
+/// Reads the encryption key settings from `config_path`. That is either one process's configuration
+/// file or the `cluster.toml` that all hosts share, in which case this host's gateway section is
+/// used.
 pub fn read_gateway_keys(config_path: &Path) -> Result<GatewayKeys> {
     let table = read_table(config_path)?;
     if SharedConfig::is_shared(&table)
@@ -84,8 +85,8 @@ impl GatewayKeys {
     }
 }
 
-/// Returns whether the environment variable or the systemd credential supplies master keys. Child
-/// processes inherit keys from both sources.
+/// Returns whether `TENFOUR_MASTER_KEY` or the systemd credential supplies master keys. Child
+/// processes inherit both.
 pub fn has_master_keys_in_environment() -> Result<bool> {
     Ok(env::var_os(MASTER_KEY_ENV_VAR).is_some() || credential_path()?.is_some())
 }

@@ -25,7 +25,7 @@ pub(super) fn deserialize_cache_size<'de, D: Deserializer<'de>>(
     }
 }
 
-/// Returns the machine's memory, or the lowest limit of this process's cgroups if that is less.
+/// Returns the machine's total RAM, capped by the lowest memory limit of this process's cgroups.
 fn usable_memory_bytes() -> u64 {
     let info = rustix::system::sysinfo();
     let machine_bytes = info.totalram.saturating_mul(info.mem_unit.into());
@@ -34,8 +34,9 @@ fn usable_memory_bytes() -> u64 {
         .map_or(machine_bytes, |limit| limit.min(machine_bytes))
 }
 
-/// Returns the lowest memory limit of the `cgroups` and their ancestors (cgroups(7), versions 1 and
-/// 2). In a container, only the root of the hierarchy may be visible.
+/// Returns the lowest memory limit of the listed cgroups and their ancestors, for cgroup v1 and v2.
+/// `cgroups` is the text of `/proc/self/cgroup`. Missing files are skipped, because a container may
+/// see only the root of the hierarchy.
 fn cgroup_memory_limit(mount: &Path, cgroups: &str) -> Option<u64> {
     let mut limit_files = Vec::new();
     for line in cgroups.lines() {

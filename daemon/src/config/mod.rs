@@ -66,7 +66,7 @@ pub struct ClusterSection {
     #[serde(default)]
     pub timeout_scale: TimeScale,
     /// Highest feature level that the process advertises; defaults to the newest that it supports.
-    /// Set this option to keep the cluster at that level during an upgrade.
+    /// Set this option to stop the cluster from moving to a higher level during an upgrade.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub level: Option<Level>,
     /// `auto`, `always` or `never`: whether to encrypt TCP connections within the cluster.
@@ -88,8 +88,8 @@ pub struct ClusterSection {
     pub busy_poll_us: u16,
 }
 
-/// Returns whether an option has its default value. Such options are omitted when writing a file,
-/// because older releases reject options that they do not know.
+/// Returns whether an option has its default value. Options at their default are omitted when a
+/// file is written, because older releases reject options that they do not know.
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use tenfour_report::units::ByteSize;
 
-/// Settings that persist across restarts of the cluster.
+/// The settings of a single-machine cluster that persist across restarts.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Plan {
@@ -13,9 +13,9 @@ pub struct Plan {
     pub format: u32,
     /// The cluster's id, 32 hexadecimal digits.
     pub cluster: String,
-    /// The region that clients sign for.
+    /// The S3 region that clients must use in SigV4 signatures.
     pub region: String,
-    /// The highest node id.
+    /// The highest node id. The cluster's nodes are 1 to `nodes`, except those in `removed`.
     pub nodes: u32,
     /// Ids of removed nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

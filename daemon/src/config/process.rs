@@ -23,16 +23,18 @@ pub struct NodeFile {
     /// The node's rack, which is its failure domain.
     #[serde(default = "defaults::rack")]
     pub rack: String,
-    /// `auto`, `verbs`, `shm` or `tcp`: selects which entries of `listen` are used.
+    /// Transport for shards: `auto`, `verbs`, `shm` or `tcp`. It selects which entries of `listen`
+    /// are used.
     #[serde(default = "defaults::fabric")]
     pub fabric: String,
-    /// Addresses with a port (for verbs and tcp), absolute socket paths (for shm), or endpoints
-    /// with a provider prefix. `auto:PORT` expands to the addresses of all active RDMA ports.
+    /// Listen endpoints: addresses with a port (for `verbs` and `tcp`), absolute socket paths (for
+    /// `shm`), or endpoints with a transport prefix, such as `tcp:10.0.0.4:9201`. `auto:PORT`
+    /// expands to the addresses of all active RDMA ports.
     pub listen: Vec<String>,
     /// The node's disks, one `[[target]]` section each.
     #[serde(rename = "target")]
     pub disks: Vec<DiskSection>,
-    /// Registered memory for incoming and outgoing shards.
+    /// Size of the RDMA-registered buffer pool for incoming and outgoing shards.
     #[serde(default = "defaults::staging")]
     pub staging: ByteSize,
     /// Addresses to which native clients connect to receive data directly from this node (direct
@@ -42,11 +44,12 @@ pub struct NodeFile {
     /// Registered memory for the clients of `client_listen`, in addition to `staging`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client_memory: Option<ByteSize>,
-    /// Registered memory for sending data directly to `x-amz-rdma-token` clients over the
-    /// Dynamically Connected (DC) transport; 0 disables these direct reads.
+    /// Registered memory for direct reads by HTTP clients that send `x-amz-rdma-token`. The node
+    /// writes to such clients over the Dynamically Connected (DC) transport. 0 disables these
+    /// reads.
     #[serde(default, skip_serializing_if = "is_default")]
     pub client_token_memory: ByteSize,
-    /// Size of a segment file.
+    /// Size of the segment files in which shards are stored.
     #[serde(default = "defaults::segment")]
     pub segment: ByteSize,
     /// Registered memory for repair, held only while there is repair work.
@@ -101,9 +104,9 @@ pub struct DiskSection {
     /// The disk id, unique in the cluster and never reused; 0 lets the node choose it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub id: u32,
-    /// Whether the node may use an id other than `id`. If set, `id` is only the preferred id for a
-    /// new disk: an existing disk keeps the id in its superblock, and a disk that replaces a lost
-    /// one gets an unused id.
+    /// Whether the node may use an id other than `id`. If this is true, `id` is only the preferred
+    /// id for a new disk: an existing disk keeps the id in its superblock, and a disk that replaces
+    /// a lost one gets an unused id.
     #[serde(default, skip_serializing_if = "is_default")]
     pub automatic_id: bool,
     /// The data directory, on a dedicated file system in production.
@@ -184,14 +187,15 @@ pub struct MetaFile {
     /// (group 0).
     #[serde(default = "defaults::index_groups")]
     pub index_groups: u16,
-    /// Whether this replica may bootstrap the cluster. Set this option on exactly one replica. Once
-    /// a cluster exists, bootstrapping is rejected.
+    /// Whether this replica may bootstrap the cluster. Set this option on exactly one replica. It
+    /// cannot create a second cluster once one exists.
     #[serde(default)]
     pub bootstrap: bool,
     /// Whether the replica rejoins automatically under a new id if its data is lost or damaged.
     #[serde(default)]
     pub replace_lost: bool,
-    /// Id of a permanently lost replica. On startup, this replica takes its place as a Raft voter.
+    /// Id of a permanently lost replica. On startup, this replica replaces the lost one as a Raft
+    /// voter.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaces: Option<u64>,
     /// Milliseconds without a heartbeat after which a node is marked suspect; half of
@@ -204,12 +208,12 @@ pub struct MetaFile {
     /// elsewhere; 0 for never.
     #[serde(default = "defaults::out_after")]
     pub node_out_after_ms: u64,
-    /// Milliseconds without a heartbeat after which a gateway no longer blocks garbage collection;
-    /// 0 for never.
+    /// Milliseconds without a heartbeat after which a gateway is marked out, so that garbage
+    /// collection may free deleted data that the gateway could still be reading; 0 for never.
     #[serde(default = "defaults::gateway_out_after")]
     pub gateway_out_after_ms: u64,
-    /// Size of the archive of Raft log entries, from which lagging replicas catch up; 0 disables
-    /// it. The archive stays smaller if disk space is low.
+    /// Maximum size of the archive of Raft log entries, from which lagging replicas catch up; 0
+    /// disables the archive. It is kept smaller if free disk space is low.
     #[serde(default = "defaults::log_archive")]
     pub log_archive: ByteSize,
     /// File with the root user's keys (`access_key`, `secret_key`), used at bootstrap.
@@ -264,22 +268,23 @@ pub struct GatewayFile {
     /// the `tcp` transport.
     #[serde(default, skip_serializing_if = "is_default")]
     pub rdma_encryption: WireEncryption,
-    /// Let RDMA clients on other hosts protect data with a CRC in place of BLAKE3. A CRC costs less
-    /// CPU time, and detects corruption but not tampering.
+    /// Let RDMA clients on other hosts verify transferred data with a CRC instead of BLAKE3. A CRC
+    /// costs less CPU time, and detects corruption but not tampering.
     #[serde(default, skip_serializing_if = "is_default")]
     pub rdma_trusted_network: bool,
     /// Maximum number of object handles (open objects) that one user may hold on this gateway.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub handles_per_user: Option<u64>,
-    /// Maximum total size of the objects behind one user's handles.
+    /// Maximum total size of the objects that one user holds open on this gateway. An object counts
+    /// once per handle.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pinned_per_user: Option<ByteSize>,
     /// Memory for copies of open objects, which clients fetch with one-sided RDMA READs; 0 disables
     /// such reads.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub one_sided_memory: Option<ByteSize>,
-    /// Minimum size of a range for a direct read, in which the nodes that set `client_listen` send
-    /// the data straight to the client.
+    /// Smallest byte range that is served as a direct read, in which nodes with `client_listen`
+    /// send the data straight to the client.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub direct_read_min: Option<ByteSize>,
     /// Maximum bytes of direct reads in flight to one client; 0 disables direct reads.
@@ -288,7 +293,7 @@ pub struct GatewayFile {
     /// Maximum number of concurrent HTTP connections.
     #[serde(default = "defaults::connections")]
     pub connections_max: usize,
-    /// The region that clients sign for.
+    /// The S3 region that clients must use in SigV4 signatures.
     #[serde(default = "defaults::region")]
     pub region: String,
     /// Base domain for virtual-hosted-style requests. Without it, only path-style requests work.
@@ -296,7 +301,7 @@ pub struct GatewayFile {
     /// `auto`, `verbs`, `shm` or `tcp`: the transport for shards between the gateway and nodes.
     #[serde(default = "defaults::fabric")]
     pub fabric: String,
-    /// Registered memory for stripes in flight.
+    /// Size of the RDMA-registered buffer pool for stripes that are being read or written.
     #[serde(default = "defaults::pool")]
     pub pool: ByteSize,
     /// Size of the cache for frequently read object data; 0 disables it, and `auto` is an eighth of
@@ -310,7 +315,8 @@ pub struct GatewayFile {
     /// (`tenfour bench encode` lists them).
     #[serde(default = "defaults::codec")]
     pub codec: String,
-    /// `md5`, or `fast` for an ETag that costs no CPU time but is not an MD5.
+    /// How ETags are computed: `md5`, or `fast` for an ETag that costs no CPU time but is not an
+    /// MD5.
     #[serde(default = "defaults::etag")]
     pub etag: String,
     /// Milliseconds after which the gateway stops sending requests to an unresponsive node.
@@ -369,8 +375,8 @@ pub struct GatewayFile {
     /// Trusted load balancers in front of the gateway; none by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proxies: Option<ProxiesSection>,
-    /// File with the master keys that wrap the cluster's encryption keys, one per line as 64
-    /// hexadecimal digits. If unset, the master keys come from the systemd credential
+    /// File with the master keys, one per line as 64 hexadecimal digits. They wrap the cluster's
+    /// encryption keys. If unset, the master keys come from the systemd credential
     /// `tenfour-master-key` or from `TENFOUR_MASTER_KEY`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub master_key_file: Option<PathBuf>,

@@ -16,9 +16,9 @@ pub struct SignInSection {
     pub name: String,
     /// The issuer's URL, as passed to `aws iam create-open-id-connect-provider`.
     pub url: String,
-    /// This cluster's client id at the provider.
+    /// The OAuth client id under which this cluster is registered with the provider.
     pub client_id: String,
-    /// File with the client secret; unset for a public client.
+    /// File with the OAuth client secret; unset for a public client.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client_secret_file: Option<PathBuf>,
     /// The role that users assume when they sign in with this provider.

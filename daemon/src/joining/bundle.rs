@@ -14,8 +14,8 @@ use tenfour_report::units::now_ms;
 use toml::{Table, Value};
 use zeroize::Zeroize;
 
-/// Options that apply to one replica only. They are left out when a shared configuration file is
-/// generated.
+/// Options that apply to one replica only. They are omitted when a shared configuration file is
+/// generated from that replica's own file.
 const PER_REPLICA_OPTIONS: [&str; 7] = [
     "id",
     "listen",
@@ -31,8 +31,8 @@ const PER_REPLICA_OPTIONS: [&str; 7] = [
 pub struct BundleRequest {
     /// The machine's host name.
     pub name: String,
-    /// The roles to run. If the list is empty, the machine gets the roles of its host in the shared
-    /// file, or only `node` if the file does not list that host.
+    /// The roles to run. If the list is empty, the machine gets the roles in its `[[host]]` section
+    /// of the shared file, or only `node` if it has no such section.
     pub roles: Vec<String>,
 }
 
@@ -118,8 +118,8 @@ fn build_bundle(
     Ok(serde_json::to_vec(&bundle)?)
 }
 
-/// Generates a shared configuration file without hosts, for a cluster that uses per-process files.
-/// Joining machines add their hosts to it.
+/// Generates a shared configuration file with no `[[host]]` sections, for a cluster that uses
+/// per-process files. Each joining machine adds its own section.
 fn generate_shared_config(meta_file: &MetaFile) -> Result<String> {
     let mut meta_options = Table::try_from(meta_file)?;
     let mut cluster = meta_options

@@ -3,8 +3,8 @@
 //!
 //! Tokens and host records are stored as documents in group 0 (the cluster configuration group),
 //! alongside the IAM documents. The metadata service does not interpret them. A host record is the
-//! host's section of `cluster.toml`. From these records, a joining host learns about all hosts that
-//! joined earlier.
+//! text of the host's `[[host]]` section in `cluster.toml`. A joining host reads these records to
+//! learn about all hosts that joined earlier.
 
 mod bundle;
 pub mod tokens;
@@ -44,7 +44,8 @@ pub fn host_document_update(host_id: u32, section: &str) -> (String, Option<Stri
     (format!("{HOST_PREFIX}{host_id}"), Some(section.to_owned()))
 }
 
-/// Applies the update, or returns `false` if any document has changed since `snapshot` was read.
+/// Applies `updates` atomically. Returns `false` and changes nothing if any document (including IAM
+/// data) has changed since `snapshot` was read.
 pub async fn try_update_documents(
     metadata: &Metadata,
     snapshot: &Config,

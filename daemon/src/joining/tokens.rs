@@ -1,5 +1,5 @@
-//! Stores the records of valid join tokens. The records hold no secrets, because a token is derived
-//! from the cluster key and the token's id.
+//! Stores a record for each issued join token. The records hold no secrets, because the token
+//! itself is derived from the cluster key and the token id.
 
 use super::documents;
 use anyhow::Result;
@@ -25,7 +25,7 @@ pub struct Token {
     pub roles: Vec<String>,
 }
 
-/// Returns all unrevoked tokens by id.
+/// Returns the records of all tokens that have not been revoked, by id. Some may have expired.
 pub fn list(config: &Config) -> BTreeMap<u64, Token> {
     let parse_token = |(id, text)| {
         Some((
@@ -48,7 +48,7 @@ pub fn document_update(token_id: u64, token: Option<&Token>) -> Result<(String, 
 
 const NEW_TOKEN_HINT: &str = "create a new one with `tenfour admin token create`";
 
-/// The reason for which a join token is rejected.
+/// Why a join token was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidTokenError {
     /// The cluster has no record of the token.
@@ -57,7 +57,7 @@ pub enum InvalidTokenError {
     /// The token expired at this time, in milliseconds since the Unix epoch.
     #[error("the join token expired {} ago: {}", format_age_since(*.0), NEW_TOKEN_HINT)]
     Expired(u64),
-    /// The requested role is not among the token's roles.
+    /// The token does not allow a requested role. Holds that role and the token's allowed roles.
     #[error("the join token is valid only for the roles {}, not for {}: {}", .1.join(", "), .0, NEW_TOKEN_HINT)]
     RoleNotAllowed(String, Vec<String>),
 }

@@ -19,8 +19,8 @@ pub fn free_addresses(count: usize, reserved_addresses: &[SocketAddr]) -> Result
     )
 }
 
-/// Returns `count` addresses, taken round-robin from `configured_hosts`. If `configured_hosts` is
-/// empty, returns `count` loopback addresses.
+/// Picks an IP address for each of `count` processes, round-robin from `configured_hosts`. If that
+/// list is empty, every process gets the loopback address.
 pub fn assign_hosts_round_robin(configured_hosts: &[IpAddr], count: usize) -> Vec<IpAddr> {
     let loopback = [IpAddr::from(Ipv4Addr::LOCALHOST)];
     let hosts = if configured_hosts.is_empty() {
@@ -31,7 +31,8 @@ pub fn assign_hosts_round_robin(configured_hosts: &[IpAddr], count: usize) -> Ve
     hosts.iter().copied().cycle().take(count).collect()
 }
 
-/// Returns a distinct free address on each of `hosts`, avoiding `reserved_addresses`.
+/// Returns one socket address with a free port for each IP address in `hosts`. The results are
+/// distinct, and none is in `reserved_addresses`.
 pub fn find_free_addresses_on_hosts(
     hosts: &[IpAddr],
     reserved_addresses: &[SocketAddr],

@@ -22,7 +22,8 @@ use tenfour_report::shapes::Shapes;
 use tenfour_types::{Level, NodeId, Scaled};
 use tokio::time::{Instant, sleep};
 
-/// How long a restart of an existing cluster waits for a node before trying to continue without it.
+/// When an existing cluster restarts: how long to wait for a node before trying to continue without
+/// it.
 const NODE_START_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval at which the plan (`cluster.toml`) is polled for added or removed nodes.
@@ -40,9 +41,9 @@ pub struct LocalCluster {
 }
 
 impl LocalCluster {
-    /// Starts the cluster in `root`, creating it if needed, and waits until S3 is served. A new
-    /// cluster needs all its nodes. An existing cluster starts even if some nodes fail to start, as
-    /// long as every object is readable.
+    /// Starts the cluster in `root`, creating it if needed, and waits until the gateways serve S3.
+    /// For a new cluster, all nodes must start. An existing cluster tolerates nodes that fail to
+    /// start, as long as every object is readable.
     pub async fn start(
         root: &Path,
         options: ClusterOptions,
@@ -50,8 +51,8 @@ impl LocalCluster {
     ) -> Result<Self> {
         let mut layout = Layout::open_or_create(root, options)?;
         ensure_no_unfinished_restore(&layout.root, layout.replica_names().len())?;
-        // `--level` limits the feature level of the cluster's processes, through their
-        // configuration files. The limit must not apply to this supervisor process.
+        // `--level` caps the feature level of the child processes, through their configuration
+        // files. Lift the cap for this supervisor process, to which it must not apply.
         Level::NEWEST.set_process_max();
         ensure_metadata_not_lost(&layout.root, &layout.replica_names(), &layout.node_names())?;
         let (s3_addresses, rdma_endpoints) =
@@ -173,7 +174,7 @@ impl LocalCluster {
             .collect()
     }
 
-    /// Returns the ids of all running processes.
+    /// Returns the PIDs of all running processes.
     pub fn pids(&self) -> Vec<u32> {
         self.meta_replicas
             .iter()
@@ -213,8 +214,8 @@ impl LocalCluster {
     }
 }
 
-/// Updates the plan for nodes that were removed with `tenfour admin node remove --config`. That
-/// command has no access to the plan, so it cannot update the plan itself.
+/// Removes from the plan any nodes that were removed with `tenfour admin node remove --config`.
+/// That command does not know the cluster's directory, so it cannot update the plan itself.
 async fn apply_node_removals(layout: &mut Layout, metadata: &Metadata) -> Result<()> {
     let map = metadata.refresh_map().await?;
     for node_id in layout.plan.node_ids() {
@@ -237,8 +238,9 @@ fn spawn(layout: &Layout, role: &str, name: String, restart_on_exit: bool) -> Pr
         ]
         .map(str::to_owned)
         .to_vec(),
-        // Never recreate meta-1's configuration at a restart. The initial contents would let meta-1
-        // bootstrap the cluster a second time.
+        // The supervisor restores a missing configuration file when it restarts a process. Exclude
+        // meta-1: its saved file may still have `bootstrap` set, which would let it bootstrap the
+        // cluster a second time.
         config_file: (name != "meta-1").then_some(config_path),
         log_path: layout.log_file(&name),
         restart_on_exit,

@@ -8,7 +8,8 @@ use std::os::unix::net::{SocketAddr as UnixAddress, UnixListener};
 use std::str::FromStr;
 
 const DEFAULT_PORT: u16 = 9001;
-/// Number of consecutive ports to try, since other clusters may have consoles too.
+/// Number of consecutive ports to try, since other clusters on this machine may already use the
+/// first ones.
 const PORTS_TO_TRY: u16 = 20;
 
 /// The value of `--console-listen`.
@@ -32,9 +33,9 @@ impl FromStr for ConsoleListen {
     }
 }
 
-/// Keeps other clusters that are starting on this machine from choosing the same port, until
-/// dropped. The reservation covers the time from the check that the port is free until the gateway
-/// binds it.
+/// An advisory lock on a port number, held until dropped, that keeps other clusters starting on
+/// this machine from choosing the same console port. It covers the gap between checking that the
+/// port is free and the gateway binding it.
 #[derive(Debug)]
 pub struct PortReservation {
     _socket: UnixListener,
@@ -51,8 +52,8 @@ impl PortReservation {
 
 impl ConsoleListen {
     /// Returns the console's address, with a `PortReservation` if the port was chosen
-    /// automatically. Returns `None` if the console is disabled or no port is free.
-    /// `reserved_addresses` lists the cluster's other listen addresses.
+    /// automatically. Returns `None` if the console is disabled or no port is free. An automatic
+    /// choice avoids the ports of `reserved_addresses`, the cluster's other listen addresses.
     pub fn choose_address(
         self,
         reserved_addresses: &[SocketAddr],

@@ -11,7 +11,7 @@ use rand::RngExt;
 use std::path::{Path, PathBuf};
 use zeroize::Zeroizing;
 
-/// Generates an access key of 20 characters from the unambiguous base32 alphabet.
+/// Generates a 20-character access key: `TF` followed by random base32 characters.
 pub fn generate_access_key() -> String {
     format!("TF{}", random_text(b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567", 18))
 }
@@ -35,10 +35,10 @@ fn random_text(alphabet: &[u8], length: usize) -> String {
         .collect()
 }
 
-/// Returns the master key file for the cluster in `root`. Uses the first of these that is
-/// available: `explicit_file`, the file used at the last start, or an existing `master.key` in
-/// `root`. If none is available but the environment supplies master keys, returns `None`. Otherwise
-/// creates `master.key`.
+/// Returns the master key file for the cluster in `root`. In order of preference, that is
+/// `explicit_file`, the file used at the last start, or an existing `master.key` in `root`. If
+/// there is no such file but the environment supplies master keys, returns `None`. Otherwise
+/// creates `master.key` with a new key.
 pub fn resolve_master_key_file(
     root: &Path,
     explicit_file: Option<&Path>,
@@ -82,13 +82,13 @@ pub fn resolve_master_key_file(
 }
 
 /// Returns the encryption key settings from the last start of the cluster in `root`. The cluster's
-/// directory may have been moved or copied since. If the master key file was inside it, the
-/// returned path is adjusted to point into `root`.
+/// directory may have been moved or copied since then, so a master key path inside the old
+/// directory is rewritten to point into `root`.
 pub fn read_last_key_settings(root: &Path) -> Result<GatewayKeys> {
     let config_path = root.join("gateway-1/config.toml");
     let mut key_settings = read_gateway_keys(&config_path)?;
-    // Derive the directory's old location from the cluster key's path. The cluster key is always
-    // stored at the top level of that directory.
+    // The directory's old location is the parent of the recorded cluster key path, because
+    // `cluster.key` is always at the top level of the cluster's directory.
     let old_root = read_cluster_section(&config_path)
         .ok()
         .and_then(|section| section.key_file.parent().map(Path::to_owned));
@@ -100,8 +100,8 @@ pub fn read_last_key_settings(root: &Path) -> Result<GatewayKeys> {
     Ok(key_settings)
 }
 
-/// Canonicalizes a path that leads into `root` through `..` or a symlink, so that it can later be
-/// recognized as being inside `root`.
+/// If `file` is inside `root`, possibly through `..` or a symlink, canonicalizes its directory so
+/// that a prefix check can later recognize it as inside `root`. Returns other paths unchanged.
 fn canonicalize_in_root(root: &Path, file: &Path) -> PathBuf {
     let dir = parent_dir(file)
         .canonicalize()
@@ -120,8 +120,8 @@ pub fn create_master_key(file: &Path) -> Result<()> {
     write_private_text(file, std::str::from_utf8(&*line)?)
 }
 
-/// Validates the root credentials. Both keys or neither must be given, and they may contain only
-/// characters that are safe in SigV4 headers and URLs.
+/// Validates the root user's credentials. The access key and secret key must be given together or
+/// not at all, and may contain only characters that are safe in SigV4 headers and URLs.
 pub fn validate_root_credentials(
     access_key: Option<&str>,
     secret_key: Option<&str>,

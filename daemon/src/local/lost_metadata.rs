@@ -16,15 +16,15 @@ pub fn initialized_node_count(root: &Path, node_names: &[String]) -> usize {
         .count()
 }
 
-/// Fails if all metadata is lost but nodes still have initialized disks, because a newly
-/// bootstrapped cluster would know none of their shards. Does blocking I/O.
+/// Fails if every replica's metadata is missing while some nodes still have initialized disks.
+/// Bootstrapping again would create a cluster that knows none of their shards. Does blocking I/O.
 pub fn ensure_metadata_not_lost(
     root: &Path,
     replica_names: &[String],
     node_names: &[String],
 ) -> Result<()> {
     let initialized_count = initialized_node_count(root, node_names);
-    // A metadata store that cannot be read does not count as missing.
+    // If a metadata store cannot be read, do not assume that it is missing.
     let is_missing =
         |name: &String| is_uninitialised(&root.join(name).join("data")).unwrap_or(false);
     if initialized_count == 0 || !replica_names.iter().all(is_missing) {
@@ -44,7 +44,7 @@ pub fn ensure_metadata_not_lost(
 /// Fails if a majority of `dirs` still hold a replica's data. Starting those replicas loses
 /// nothing, so no restore is needed. Does blocking I/O.
 pub fn ensure_no_intact_majority<'a>(dirs: impl Iterator<Item = &'a Path>) -> Result<()> {
-    // A metadata store that cannot be read does not count as intact.
+    // If a metadata store cannot be read, do not assume that it is intact.
     let intact_flags: Vec<bool> = dirs
         .map(|dir| !is_uninitialised(dir).unwrap_or(true))
         .collect();

@@ -9,7 +9,8 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use tenfour_metadata::restore::has_unfinished_restore;
 
-/// Fails if an interrupted metadata restore may have replaced only some of the replicas.
+/// Fails if a metadata restore was interrupted, because it may have replaced only some of the
+/// replicas.
 pub fn ensure_no_unfinished_restore(root: &Path, replica_count: usize) -> Result<()> {
     if (1..=replica_count as u64)
         .any(|replica_id| has_unfinished_restore(&meta_dir(root, replica_id)))

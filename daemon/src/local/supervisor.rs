@@ -1,9 +1,9 @@
 //! Supervises the processes of a single-machine cluster: starts them, restarts them when they die,
 //! and stops them gracefully.
 //!
-//! A child signals readiness with a line on its standard output, and exits when its standard input
-//! closes. The supervisor holds the other end of that pipe, so the children exit whenever the
-//! supervisor does, for whatever reason.
+//! A child signals readiness by printing `READY_LINE` on its standard output. It exits when its
+//! standard input closes. The supervisor holds the other end of the standard input pipe, so the
+//! children exit whenever the supervisor does, for whatever reason.
 
 use crate::files::{PathContext, free_bytes, write_private_text};
 use crate::process::READY_LINE;
@@ -24,13 +24,13 @@ use tokio::time::{Instant, sleep, timeout};
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of bytes at the end of a process's log that are searched for the reason why it exited.
 const LOG_TAIL_BYTES: u64 = 4096;
-/// Initial and maximum restart delay. The delay doubles with each restart, and resets after a
-/// minute of uptime.
+/// Initial and maximum restart delay. The delay doubles with each restart, and resets once the
+/// process has run for a minute.
 const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
 
-/// Environment variable that names a wrapper program. The wrapper receives each process's name and
-/// command line, and executes that command. The test harness uses a wrapper to enter network
-/// namespaces and to mount size-limited test disks.
+/// Environment variable that names a wrapper program through which each process is started. The
+/// wrapper's arguments are the process's name followed by the command line to execute. The test
+/// harness uses a wrapper to enter network namespaces and to mount size-limited test disks.
 const LAUNCHER_ENV_VAR: &str = "TENFOUR_LAUNCHER";
 
 /// Describes a process to supervise.
@@ -44,8 +44,8 @@ pub struct ProcessSpec {
     pub log_path: PathBuf,
     /// Whether to restart the process when it dies.
     pub restart_on_exit: bool,
-    /// The process's configuration file. If it is missing at a restart, it is recreated with its
-    /// original contents.
+    /// The process's configuration file. If the file is missing at a restart, the supervisor
+    /// recreates it with the contents that it had at the first start.
     pub config_file: Option<PathBuf>,
 }
 
@@ -112,9 +112,9 @@ impl Process {
         }
     }
 
-    /// Waits until the process is ready, and returns its pid. Fails at once if the process dies and
-    /// will not be restarted. If the wait times out, the error includes the reason for the
-    /// process's last exit.
+    /// Waits until the process is ready, and returns its PID. Fails immediately if the process dies
+    /// and will not be restarted. After a timeout, the error includes the reason for the process's
+    /// last exit.
     pub async fn wait_ready(&self, max_wait: Duration) -> Result<u32> {
         let mut state_rx = self.state.clone();
         let mut last_exit_reason = None;
@@ -321,10 +321,10 @@ impl Supervisor {
     }
 }
 
-/// Returns the environment variable that disables transparent huge pages for nodes and metadata
-/// replicas, unless it is already set. With huge pages, each thread takes at least 2 MiB. Across 17
-/// processes, that is most of an idle cluster's memory. Gateways keep huge pages for their
-/// throughput.
+/// Returns the environment variable that disables transparent huge pages in the allocator, for
+/// nodes and metadata replicas. Returns `None` if the variable is already set. With huge pages,
+/// each thread takes at least 2 MiB, which across 14 nodes and 3 replicas is most of an idle
+/// cluster's memory. Gateways keep huge pages for throughput.
 fn allocator_env_var(arguments: &[String]) -> Option<(&'static str, &'static str)> {
     const HUGE_PAGES_ENV_VAR: &str = "MIMALLOC_ALLOW_THP";
     let is_gateway = arguments.first().is_some_and(|role| role == "gateway");
@@ -350,8 +350,9 @@ async fn next_line<R: tokio::io::AsyncBufRead + Unpin>(
     }
 }
 
-/// Waits for `ControlMessage::Start`, or for `backoff` to elapse if it is set. Returns `false` if
-/// the control channel is closed.
+/// Waits until the process should be started again: on `ControlMessage::Start`, or after `backoff`
+/// if it is set. A `Kill` or `Stop` message cancels the backoff. Returns `false` if the control
+/// channel is closed.
 async fn wait_for_start(
     control_receiver: &mut mpsc::Receiver<ControlMessage>,
     backoff: Option<Duration>,
@@ -378,8 +379,8 @@ async fn wait_for_start(
     }
 }
 
-/// Describes the last log line after `log_offset`, which usually says why the process exited.
-/// Earlier bytes belong to a previous run.
+/// Describes the last log line after `log_offset`, which usually says why the process exited. Bytes
+/// before `log_offset` belong to a previous run.
 fn describe_last_log_line(log_file_path: &Path, log_offset: u64) -> String {
     let (tail, log_path) = (
         read_tail(log_file_path, log_offset).unwrap_or_default(),
@@ -400,7 +401,7 @@ fn describe_last_log_line(log_file_path: &Path, log_offset: u64) -> String {
 fn read_tail(log_path: &Path, log_offset: u64) -> std::io::Result<String> {
     let mut file = File::open(log_path)?;
     let length = file.metadata()?.len();
-    // A log shorter than `log_offset` has been truncated.
+    // If the log is shorter than `log_offset`, it was truncated, and all of it belongs to this run.
     let start = if length < log_offset { 0 } else { log_offset };
     file.seek(SeekFrom::Start(
         length.saturating_sub(LOG_TAIL_BYTES).max(start),

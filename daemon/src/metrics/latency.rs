@@ -9,7 +9,7 @@ use tenfour_metadata_client::api::cluster::ClusterStatus;
 use tenfour_ops::counters::{BucketMetrics, RequestMetrics};
 use tenfour_types::metrics::{BOUNDS_MICROS, DiskMetrics, HistogramSnapshot, ReplicaMetrics};
 
-/// Encodes histogram snapshots, which other components recorded, as one Prometheus metric family.
+/// Already recorded histograms, one per label set, to be encoded as one Prometheus metric family.
 #[derive(Debug)]
 struct Histograms(Vec<(Labels, HistogramSnapshot)>);
 
@@ -55,7 +55,8 @@ impl MetricsPage {
         );
     }
 
-    /// Adds the request metrics of each named gateway.
+    /// Adds the request metrics of each gateway. `gateways` pairs each gateway's name with its
+    /// metrics.
     pub fn add_requests(&mut self, gateways: &[(String, RequestMetrics)]) {
         let gateway_labels = |gateway: &String| vec![("gateway", gateway.clone())];
         let durations = gateways.iter().flat_map(|(gateway, metrics)| {
@@ -156,7 +157,8 @@ impl MetricsPage {
         );
     }
 
-    /// Adds the disk metrics that the nodes reported.
+    /// Adds the I/O latencies, queue depths and error counts that the nodes reported for their
+    /// disks.
     pub fn add_disks(&mut self, status: &ClusterStatus) {
         let series = || {
             let node_disks = status.disk_metrics.iter();
@@ -252,7 +254,8 @@ mod tests {
     use tenfour_types::metrics::Histogram;
     use tenfour_types::{DiskId, MetaGroupId, NodeId};
 
-    /// Returns the value of a metric, given its name and labels.
+    /// Returns the value of one sample. `metric` is the name followed by the labels, exactly as
+    /// they appear on the page.
     fn find_metric_value(page: &str, metric: &str) -> Option<f64> {
         page.lines()
             .find_map(|line| line.strip_prefix(metric)?.strip_prefix(' ')?.parse().ok())

@@ -71,7 +71,8 @@ impl MetricsPage {
         self.0.register(format!("tenfour_{name}"), help, family);
     }
 
-    /// Records whether the metadata service responded.
+    /// Records whether the metadata service responded. If it did not, also reports the health state
+    /// as critical.
     pub fn add_metadata_up(&mut self, is_up: bool) {
         let help = "1 if the metadata service responded to this scrape; otherwise only gateway metrics \
              are present";
@@ -196,7 +197,7 @@ impl MetricsPage {
         );
     }
 
-    /// Adds the replication queue of each replicated bucket.
+    /// Adds the replication backlog metrics of each replicated bucket.
     fn add_replication(&mut self, replication: &Replication) {
         let mut add = |name: &str, help: &str, read_field: fn(&BucketReplication) -> u64| {
             let series = replication.iter().map(|(bucket, state)| {
@@ -269,8 +270,8 @@ impl MetricsPage {
         );
     }
 
-    /// Adds a gauge for each metadata replica and group: the time for which full memtables have
-    /// been waiting to be flushed.
+    /// Adds a gauge for each metadata replica and group: how long its full memtables have been
+    /// waiting to be flushed.
     pub fn add_flush_waits(&mut self, waits: &[FlushWait]) {
         let values = waits.iter().map(|wait| {
             let labels = vec![
@@ -291,7 +292,8 @@ impl MetricsPage {
             tolerance,
             ..
         } = health;
-        // Export -1 rather than omit the metric, since a missing metric triggers no alert.
+        // Export -1 for "none" instead of omitting the metric, because a missing metric triggers no
+        // alert.
         let count_or_minus_one = |count: Option<usize>| count.map_or(-1.0, |count| count as f64);
         if !effective_map.groups.is_empty() {
             let help = "Number of additional nodes that can fail without data loss; -1 if some objects are \
@@ -468,7 +470,8 @@ impl MetricsPage {
         );
     }
 
-    /// Adds each gateway counter as its own metric.
+    /// Adds one metric family per gateway counter, with one sample per gateway. The counter names
+    /// are taken from the first gateway.
     pub fn add_gateway_counters(&mut self, gateways: &[(String, Counters)]) {
         let counter_names = gateways
             .first()

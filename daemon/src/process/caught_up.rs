@@ -10,8 +10,9 @@ use tokio::time::sleep;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Keeps `readiness` up to date for this replica. The replica is identified by its address, because
-/// its id changes when it rejoins after losing its data.
+/// Polls the replicas forever, and sets `readiness` according to whether this replica has caught
+/// up. The replica is identified by its address, because its id changes when it rejoins after
+/// losing its data.
 pub(super) async fn monitor(
     config: &MetadataConfig,
     own_address: &HostPort,
@@ -35,8 +36,8 @@ pub(super) async fn monitor(
 
 /// Checks that the replica at `own_address` has caught up in each of its groups.
 ///
-/// Under load a follower is always a few entries behind. It therefore only needs to have applied
-/// what its leader had applied at the previous poll (`previous_status`).
+/// Under load, a follower is always a few entries behind. It therefore counts as caught up once it
+/// has applied what its leader had applied at the previous poll (`previous_status`).
 fn check_caught_up(
     status: &MetadataStatus,
     previous_status: &MetadataStatus,
@@ -63,9 +64,10 @@ fn check_caught_up(
             ..
         } = leader_status;
         let is_member = voters.contains(&replica_id) || learners.contains(&replica_id);
-        // Every replica must be a member of group 0, but need not be in the other groups. However,
-        // if this replica lost its data and rejoined under a new id, an unresponsive voter in any
-        // group may be its old id. The replica is then not ready until it has replaced that voter.
+        // Every replica must be a member of group 0, but need not be a member of the other groups.
+        // However, if this replica lost its data and rejoined under a new id, an unresponsive voter
+        // in any group may be this replica's old id. In that case it is not ready until it has
+        // replaced that voter.
         if !voters.contains(&replica_id)
             && (!voters.iter().all(is_responding) || (!is_member && *group == MetaGroupId(0)))
         {
@@ -109,8 +111,9 @@ mod tests {
         ([127, 0, 0, 1], id as u16).into()
     }
 
-    /// Builds the status of replicas with the given ids and applied indexes. Replica 1 leads both
-    /// groups; `group_1_voters` vote in group 1.
+    /// Builds the status of two groups, 0 and 1. `applied_indexes` holds a (replica id, applied log
+    /// index) pair for each responding replica. Replica 1 leads both groups. The voters are 1 to 3
+    /// in group 0, and `group_1_voters` in group 1.
     fn status(applied_indexes: &[(u64, u64)], group_1_voters: &[u64]) -> MetadataStatus {
         let replica_status = |&(id, applied_index): &(u64, u64)| {
             let group_status = |group, voters: &[u64]| GroupStatus {

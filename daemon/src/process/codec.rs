@@ -1,4 +1,5 @@
-//! Selects this process's erasure encoder from the `codec` option, and logs the reason.
+//! Selects this process's erasure encoder according to the `codec` option, and logs which one was
+//! chosen and why.
 
 use anyhow::{Context, Result};
 use std::sync::Arc;
@@ -12,7 +13,8 @@ pub struct Encoder {
     gpu: Option<Gpu>,
 }
 
-/// Checks that the codec is available on this machine, before any process is started.
+/// Checks that the named codec is available on this machine, so that an error is reported before
+/// any process is started.
 pub fn check_available(name: &str) -> Result<()> {
     match name {
         "auto" | "cpu" => Ok(()),
@@ -70,8 +72,8 @@ impl Encoder {
     }
 
     /// Registers the gateway's buffer pool with the GPU for direct access, and benchmarks the GPU
-    /// against the CPU. Takes less than a second. If the GPU would never be used, it is released
-    /// for other processes.
+    /// against the CPU. Takes less than a second. If the GPU is no better for any operation, it is
+    /// released for other processes to use.
     pub fn calibrate(&mut self, gateway: &Gateway) {
         let Some(gpu) = &self.gpu else { return };
         let pool = gateway.pool().clone();

@@ -19,8 +19,8 @@ const CONNECTIONS_MAX: usize = 256;
 /// Interval between bind attempts while the port is in use.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Derives the console's HTTP configuration from the S3 listener's, with virtual-hosted-style
-/// requests turned off. Returns `None` if the console is disabled.
+/// Derives the console's HTTP and admin configurations from the S3 listener's, with
+/// virtual-hosted-style requests turned off. Returns `None` if the console is disabled.
 pub fn config(
     gateway_file: &GatewayFile,
     s3_config: &HttpConfig,
@@ -55,8 +55,8 @@ pub fn config(
     )))
 }
 
-/// Serves the console, and records the history for its charts, until `shutdown` resolves. If the
-/// console's port is in use, keeps retrying the bind; the S3 listener is not affected.
+/// Serves the console, and records the metrics history for its charts, until `shutdown` resolves.
+/// If the console's port is in use, keeps retrying the bind; the S3 listener is not affected.
 pub async fn serve(
     gateway: &Gateway,
     config: Option<(HttpConfig, AdminConfig)>,

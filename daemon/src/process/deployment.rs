@@ -6,7 +6,7 @@ use std::env;
 use std::path::{Path, absolute};
 use tenfour_admin::Deployment;
 
-/// Detects the deployment type. `is_supervised` is set if the gateway exits with its parent
+/// Detects the deployment type. `is_supervised` means that the gateway exits with its parent
 /// process, as gateways started by `tenfour up` do.
 pub(super) fn detect(config_path: &Path, is_supervised: bool) -> Deployment {
     let path = absolute(config_path).unwrap_or_else(|_| config_path.to_owned());

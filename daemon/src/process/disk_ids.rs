@@ -1,8 +1,8 @@
 //! Assigns ids to disks that have no fixed id in the node's configuration.
 //!
-//! A disk's superblock records its id, so an id must be chosen only for a directory without a
-//! superblock. Invariant: such a directory does not become a new disk while it could be the mount
-//! point of a known disk that is not marked lost.
+//! A disk's superblock records its id, so an id has to be chosen only for a directory without a
+//! superblock. Invariant: such a directory does not become a new disk if it could be the unmounted
+//! mount point of a known disk that is not marked lost.
 
 use crate::config::DiskSection;
 use anyhow::{Context, Result};
@@ -27,7 +27,9 @@ pub(super) enum DirContents {
     Unknown,
 }
 
-/// Returns the id of the disk in each directory, in order.
+/// Returns a disk id for each directory, in order. The first of these applies: the fixed id, the id
+/// in the superblock, the preferred id, the id of a registered disk that no other directory holds,
+/// an unused id.
 pub(super) fn assign_ids(
     node: NodeId,
     dirs: &[(&DiskSection, DirContents)],
@@ -99,7 +101,7 @@ mod tests {
     use tenfour_placement::{Disk, DiskState};
 
     /// Runs `assign_ids` for node 7. `dirs` holds each directory's preferred id (0 for none) and
-    /// its contents.
+    /// its contents. `live_ids` and `lost_ids` are the node's disks in the cluster map.
     fn ids(dirs: &[(u32, DirContents)], live_ids: &[u32], lost_ids: &[u32]) -> Vec<u32> {
         let mut map = ClusterMap::default();
         for (ids, state) in [(live_ids, DiskState::Up), (lost_ids, DiskState::Poisoned)] {

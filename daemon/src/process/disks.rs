@@ -1,9 +1,9 @@
 //! Determines which disk (`[[target]]` in the configuration) each configured directory holds.
 //!
 //! The metadata service decides whether a disk is new. An empty directory is never initialized with
-//! a disk id that the service already knows. With `replace_lost`, such a directory instead becomes
-//! a new disk that replaces the lost one. The service assigns the new id, which is then recorded in
-//! the directory.
+//! a disk id that the service already knows. With `replace_lost`, an empty directory configured
+//! with a known id instead becomes a new disk that replaces the lost one. The service assigns the
+//! new id, which is then recorded in the directory's superblock.
 //!
 //! A directory with a damaged superblock is treated like an empty one, after its remaining files
 //! are moved aside.
@@ -31,8 +31,9 @@ pub struct ConfiguredDisk<'a> {
     pub section: &'a DiskSection,
     pub id: DiskId,
     pub(super) capacity_bytes: u64,
-    /// Set if the directory is a mount point whose leftover files could not be moved aside at
-    /// startup. No replacement disk can be created in it while those files remain.
+    /// Set if the directory holds files of a lost disk that could not be moved aside at startup,
+    /// because the directory is a mount point. No replacement disk can be created in it while those
+    /// files remain.
     pub(super) is_blocked_by_leftovers: bool,
 }
 
@@ -53,8 +54,8 @@ impl ConfiguredDisk<'_> {
         (self.capacity_bytes >> 30).clamp(1, u64::from(u32::MAX)) as u32
     }
 
-    /// Whether the directory's contents were lost, and a restart would create a replacement disk in
-    /// it.
+    /// Whether the directory's contents were lost, so that restarting the node would create a
+    /// replacement disk in it.
     pub fn needs_replacement(&self) -> bool {
         let dir = &self.section.dir;
         let is_still_blocked =
@@ -127,8 +128,8 @@ fn inspect_dir(section: &DiskSection, cluster: ClusterId, node: NodeId) -> DirCo
 }
 
 /// Returns the capacity of the disk `id`. Without a configured capacity, this is normally the size
-/// of the directory's file system. If a known disk is not mounted, that is the wrong file system,
-/// so the disk's last registered capacity is used.
+/// of the directory's file system. If a known disk has no superblock, it may not be mounted and the
+/// directory may be on another file system, so the capacity in the cluster map is used instead.
 fn capacity_bytes(section: &DiskSection, id: DiskId, map: &ClusterMap) -> u64 {
     match map.disks.get(&id) {
         Some(disk) if section.capacity.is_none() && !section.dir.join(SUPERBLOCK).exists() => {
@@ -149,9 +150,9 @@ pub(super) fn check_new_disk(section: &DiskSection) -> Result<()> {
     }
 }
 
-/// Rejects a capacity that exceeds the size of the directory's file system. That suggests that the
-/// disk is not mounted, and that the directory is on the system disk. A directory that already has
-/// a superblock is always accepted.
+/// Rejects a capacity that exceeds the size of the directory's file system, because that suggests
+/// that the disk is not mounted and the directory is on the system disk. A directory that already
+/// has a superblock is always accepted.
 pub fn check_capacity(dir: &Path, capacity: ByteSize) -> Result<()> {
     let Some(filesystem_bytes) = dir
         .ancestors()
@@ -252,7 +253,8 @@ async fn resolve_disk<'a>(
 }
 
 /// Whether the directory holds files of a previous disk. Ignores `lost+found`. Also ignores the
-/// superblock, because it is the first file that a new disk writes.
+/// superblock: a new disk writes it first, so a superblock alone may be from an interrupted
+/// initialization.
 fn has_leftovers(dir: &Path) -> io::Result<bool> {
     let names = match fs::read_dir(dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),

@@ -1,9 +1,9 @@
 //! `tenfour gateway`: serves S3 over HTTP and RDMA, and accesses the nodes over the fabric.
 //!
 //! The gateway binds its port first, and takes its lease (its registration with the metadata
-//! service) last. Taking a lease ends any earlier lease under the same name, so this order keeps a
-//! failed start from disturbing a running gateway. The lease is released on every orderly exit,
-//! including a shutdown requested during startup.
+//! service) last. Taking a lease ends any earlier lease under the same gateway name, so with this
+//! order a failed start cannot disturb a running gateway of that name. The lease is released on
+//! every orderly exit, including a shutdown requested during startup.
 
 use super::codec::{self, Encoder};
 use super::monitoring::MonitoringEndpoints;
@@ -55,7 +55,8 @@ const CORE_DUMP_WITHOUT_MEMORY: &str = "0x10";
 const STARTING_MESSAGE: &str =
     "the gateway is starting and waiting for the metadata service; see its log for details";
 
-/// The state that operator commands need when they run inside a gateway, through the admin API.
+/// What an operator command needs from the gateway in which it runs, when it is invoked through the
+/// admin API.
 pub struct CommandHost {
     pub gateway: Gateway,
     /// The gateway's name.
@@ -298,8 +299,9 @@ async fn serve(
     ));
 }
 
-/// Waits until the gateway should stop. After SIGTERM, keeps waiting for `drain_period`, so that
-/// load balancers can move traffic away. A second signal ends the wait.
+/// Waits for a shutdown signal, and marks the gateway as draining. After SIGTERM, also waits for
+/// `drain_period`, so that load balancers can move traffic away. A second signal cuts that wait
+/// short.
 async fn wait_for_drain(gateway: &Gateway, drain_period: Duration, signals: &mut ShutdownSignals) {
     let signal = signals.recv().await;
     gateway.start_draining();
@@ -338,10 +340,11 @@ fn gateway_name(file: &GatewayFile) -> String {
         .unwrap_or_else(|| format!("{}/{}", host_name(), file.listen))
 }
 
-/// Opens the audit log. If the console is enabled, the log also keeps recent requests for display.
+/// Opens the audit log. If the console is enabled, the log also keeps recent requests in memory for
+/// the console to display.
 ///
-/// Called before the lease is taken, so that a failure does not disturb a running gateway of the
-/// same name.
+/// Call this before taking the gateway's lease, so that a failure here does not disturb a running
+/// gateway of the same name.
 fn open_audit_log(file: &GatewayFile) -> Result<AuditLog> {
     let audit_log = match &file.audit {
         Some(section) => AuditLog::open(section.config()?)?,
@@ -404,7 +407,8 @@ pub(super) fn direct_read_settings(file: &GatewayFile) -> Result<DirectReadSetti
     })
 }
 
-/// Returns the rules for default encryption and for SSE-C without TLS.
+/// Returns the settings for default encryption and for SSE-C without TLS. Logs a warning if SSE-C
+/// keys may be sent over plain HTTP.
 fn encryption_settings(file: &GatewayFile) -> EncryptionSettings {
     if file.sse_c_without_tls && file.tls.is_none() {
         tracing::warn!(
@@ -461,8 +465,8 @@ pub(super) fn rdma_config(file: &GatewayFile) -> Result<Option<RdmaConfig>> {
     }))
 }
 
-/// Returns the part of `rdma_memory` that is reserved for HTTP requests with an RDMA token. Returns
-/// 0 if there is no RDMA device.
+/// Returns the part of `rdma_memory` that is reserved for HTTP requests with an RDMA token
+/// (`x-amz-rdma-token`). Returns 0 if `rdma_listen` is not set or there is no RDMA device.
 fn token_memory_bytes(file: &GatewayFile) -> Result<usize> {
     let token_bytes = file.rdma_token_memory.as_usize();
     if file.rdma_listen.is_empty() || token_bytes == 0 || Provider::Verbs.check_available().is_err()
@@ -503,8 +507,8 @@ fn token_config(file: &GatewayFile) -> Result<TokenConfig> {
         .map(parse_ip)
         .transpose()
         .context("invalid rdma_address")?;
-    // Configure the memory even without an RDMA device. Clients are then told that the device is
-    // missing, not that the feature is disabled.
+    // Set `memory_bytes` even without an RDMA device, so that clients get the error that the device
+    // is missing instead of the error that the feature is disabled.
     let memory_bytes = file.rdma_token_memory.as_usize();
     let default_config = TokenConfig::default();
     let dc_key = file.rdma_dc_key.unwrap_or(default_config.dc_key);

@@ -15,7 +15,8 @@ pub(super) fn reload_on_sighup<T: ProcessFile + LogOptions>(
     file: &T,
 ) -> Result<()> {
     log::reconfigure(file.log_level(), file.log_format())?;
-    // A process started from a terminal should exit on SIGHUP, when the terminal closes.
+    // If standard input is a terminal, install no handler: the process should exit on the SIGHUP
+    // that it gets when the terminal closes.
     if std::io::stdin().is_terminal() {
         return Ok(());
     }

@@ -26,7 +26,7 @@ use tenfour_types::HostPort;
 const DESCRIPTORS_PER_GROUP: usize = 950;
 
 /// Returns the number of file descriptors that a replica needs for its metadata groups: the initial
-/// groups, those created by splits, and one more for a future split.
+/// groups, those created by splits, and one spare group for a future split.
 pub fn required_descriptors(file: &MetaFile) -> usize {
     let group_count = count_object_metadata_groups(&file.dir).max(usize::from(file.index_groups));
     (group_count + 1).min(usize::from(INDEX_GROUPS_MAX)) * DESCRIPTORS_PER_GROUP
@@ -103,7 +103,7 @@ async fn run_replica(
     })
 }
 
-/// Returns the marker files that record that the cluster was bootstrapped: one next to the
+/// Returns the paths of the marker files that record a completed bootstrap: one next to the
 /// configuration file, and one next to the data directory.
 pub fn bootstrap_markers(config_path: &Path, dir: &Path) -> [PathBuf; 2] {
     [config_path, dir].map(|path| {
@@ -113,8 +113,9 @@ pub fn bootstrap_markers(config_path: &Path, dir: &Path) -> [PathBuf; 2] {
     })
 }
 
-/// Returns whether `bootstrap` is set and no marker file shows an earlier bootstrap. After the
-/// first bootstrap, `bootstrap` may stay set even though the credentials file was deleted.
+/// Returns whether `bootstrap` is set and no marker file records an earlier bootstrap. Checking the
+/// markers lets `bootstrap` stay set after the credentials file, which only the bootstrap needs,
+/// has been deleted.
 pub(super) fn may_bootstrap(config_path: &Path, file: &MetaFile) -> bool {
     let markers = bootstrap_markers(config_path, &file.dir);
     file.bootstrap && !markers.iter().any(|marker| marker.exists())
@@ -194,7 +195,8 @@ fn suspect_after(file: &MetaFile) -> Duration {
 mod tests {
     use super::*;
 
-    /// Returns the configuration of a replica in `dir`, with its key file next to it.
+    /// Returns the configuration of a replica whose data directory is `dir`, and writes a cluster
+    /// key file next to that directory.
     fn test_meta_config(dir: &Path) -> MetaFile {
         let key_path = dir.with_extension("key");
         crate::files::write_private_text(&key_path, &"5e".repeat(32)).unwrap();

@@ -43,15 +43,16 @@ pub const CONNECTION_DESCRIPTORS: usize = 1024;
 /// Options common to all server processes.
 #[derive(clap::Args, Clone, Debug)]
 pub struct ProcessArguments {
-    /// Configuration file of this process, or of all hosts of the cluster (TOML; see
+    /// This process's configuration file, or the file shared by all hosts of the cluster (TOML; see
     /// docs/operations/configuration.md for all options). Defaults to /etc/tenfour/meta.toml,
     /// node.toml or gateway.toml, or else /etc/tenfour/cluster.toml.
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// The host to run as, if the file covers all hosts. Defaults to this machine's host name.
+    /// Which host's section of a shared configuration file to use. Defaults to this machine's host
+    /// name.
     #[arg(long, value_name = "NAME", env = "TENFOUR_HOST")]
     pub host: Option<String>,
-    /// Exit when standard input is closed, so that a supervisor leaves no orphaned processes.
+    /// Exit when standard input is closed, so that the process does not outlive its supervisor.
     #[arg(long, hide = true)]
     pub end_with_stdin: bool,
 }
@@ -106,8 +107,8 @@ fn raise_descriptor_limit(extra_descriptors: usize) {
     }
 }
 
-/// Tells the supervisor that this process is now serving requests. Write errors are ignored,
-/// because standard output may be a log file on a full disk if there is no supervisor.
+/// Tells the supervisor that this process is now serving requests. Write errors are ignored:
+/// without a supervisor, standard output may be a log file on a full disk.
 pub fn announce_ready() {
     let _ = writeln!(std::io::stdout(), "{READY_LINE}");
 }
@@ -154,7 +155,7 @@ impl ShutdownSignals {
         })
     }
 
-    /// Waits for a shutdown request, including one received since the last call.
+    /// Waits for a shutdown request. Returns immediately if one has arrived since the last call.
     pub async fn recv(&mut self) -> ShutdownKind {
         let wait_for_stdin_close = async {
             match self.stdin_closed.as_mut() {

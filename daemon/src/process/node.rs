@@ -41,8 +41,8 @@ const DESCRIPTORS_PER_DISK: usize = 150;
 const DESCRIPTORS_PER_CLIENT_ADDRESS: usize = 2 * CLIENT_CONNECTIONS_MAX;
 /// How often a node that is not serving checks whether it was marked out or returned to service.
 const OUT_STATE_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A node that is still opening its disks after this long starts sending heartbeats. Because of the
-/// delay, a crash-looping node sends no heartbeats, and is therefore marked down.
+/// A node that is still opening its disks after this long starts sending heartbeats. The delay
+/// ensures that a crash-looping node sends none, so that it is marked down.
 const OPENING_HEARTBEAT_DELAY: Duration = Duration::from_secs(60);
 
 /// Returns the number of file descriptors that a node needs for its disks, and for the clients of
@@ -54,8 +54,8 @@ pub fn required_descriptors(file: &NodeFile) -> usize {
 
 /// Runs the node until shutdown or a fatal error.
 ///
-/// A node that is marked out stops serving, but its process keeps running so that the supervisor
-/// does not restart it. The node resumes when an operator returns it to service.
+/// A node that is marked out stops serving, but its process keeps running, because the supervisor
+/// would restart it if it exited. The node resumes when an operator returns it to service.
 pub async fn run(arguments: ProcessArguments) -> Result<()> {
     let (path, file) = arguments.read_config_file::<NodeFile>()?;
     let (readiness, ready_address) = (Readiness::new(), file.ready_listen.clone());
@@ -113,8 +113,8 @@ async fn run_node(
             shutdown_result = shutdown.as_mut() => return shutdown_result,
             map = retry_until_response(|| metadata.refresh_map()) => map?,
         };
-        // A failed query can be ignored: if the node was removed, its registration will be rejected
-        // anyway.
+        // If the `was_removed` query fails, carry on: the cluster rejects a removed node's
+        // registration anyway.
         if !map.nodes.contains_key(&id) && was_removed(&metadata, id).await.unwrap_or(false) {
             return Err(NodeRemovedError(id).into());
         }
@@ -138,8 +138,8 @@ async fn run_node(
 enum StopReason {
     Shutdown,
     MarkedOut,
-    /// None of the node's disks was available. The caller must call `start` again, which waits for
-    /// a disk if none has appeared.
+    /// None of the node's disks is available. The caller must start the node again; `start` then
+    /// waits for a disk if none has appeared.
     NoDiskAvailable,
 }
 
@@ -299,15 +299,15 @@ async fn heartbeat_until<T, B: Future>(
     }
 }
 
-/// The node's background tasks, which run until this is dropped.
+/// The node's background tasks, which run until this value is dropped.
 struct BackgroundTasks {
     repair: Repair,
     collector: GarbageCollector,
     scrub: Scrub,
 }
 
-/// Checks that the node has opened its disks, and has fetched the shards that were written to other
-/// nodes while it was down.
+/// Checks that the node has opened its disks, and that repair has fetched the shards that were
+/// written to other nodes in its place while it was down.
 fn check_caught_up(
     node: &Node,
     repair: &Repair,
@@ -353,8 +353,7 @@ fn is_out(map: &ClusterMap, node_id: NodeId) -> bool {
         .is_some_and(|node| node.state == NodeState::Out)
 }
 
-/// Waits until the node is marked out or, if `expect_out` is false, until it is no longer marked
-/// out.
+/// Waits until the node's state matches `expect_out`: marked out if true, not marked out if false.
 async fn wait_for_out_state(metadata: &Metadata, node_id: NodeId, expect_out: bool) {
     while is_out(&metadata.map(), node_id) != expect_out {
         sleep(OUT_STATE_POLL_INTERVAL.scaled()).await;
@@ -429,8 +428,9 @@ pub(super) fn client_dc_bytes(file: &NodeFile) -> Result<usize> {
     Ok(bytes)
 }
 
-/// Expands the `addresses` of an option. They are advertised to `peers`, so wildcard addresses are
-/// rejected.
+/// Expands `addresses`, the value of the configuration option `option`, into listen endpoints.
+/// Wildcard addresses are rejected, because the endpoints are advertised for others to connect to.
+/// `peers` names those others in the error message.
 fn advertised_endpoints(
     fabric: Fabric,
     addresses: &[String],
@@ -454,9 +454,9 @@ fn advertised_endpoints(
     Ok(endpoints)
 }
 
-/// Fails if `unknown_disk` is set. It names a disk that has served this cluster but is unknown to
-/// the metadata service. Such a disk shows that the metadata was lost, and that an empty metadata
-/// service was bootstrapped.
+/// Fails if `unknown_disk` is set: a disk that has served this cluster, but that the metadata
+/// service does not know. That means that the metadata was lost and an empty metadata service was
+/// bootstrapped in its place.
 fn reject_reinitialized_metadata(unknown_disk: Option<DiskId>) -> Result<()> {
     let Some(disk_id) = unknown_disk else {
         return Ok(());
@@ -472,9 +472,9 @@ fn reject_reinitialized_metadata(unknown_disk: Option<DiskId>) -> Result<()> {
 /// Sends heartbeats until the node is marked out or must stop, and returns the reason. The node
 /// keeps serving shards while the metadata service is unreachable.
 ///
-/// The node adopts a new cluster map at its next heartbeat, while gateways learn of it immediately.
-/// After a map change, the node therefore rejects a gateway only if that gateway's map is more than
-/// one heartbeat interval out of date.
+/// The node adopts a new cluster map only at its next heartbeat, while gateways learn of it
+/// immediately. That gives gateways a head start: after a map change, the node rejects a gateway's
+/// requests as stale only if the gateway is more than one heartbeat interval behind.
 async fn heartbeat_loop(
     metadata: &Metadata,
     file: &NodeFile,
@@ -502,9 +502,9 @@ async fn heartbeat_loop(
             _ = ticks.tick() => {}
             Ok(()) = poisoned_disks.changed() => {}
             Ok(()) = open_disks.changed() => {
-                // A failed query can be ignored, because no data is at risk. Garbage collection
-                // never trusts a metadata service that was bootstrapped after the disk came into
-                // use.
+                // If the query for unknown disks fails, carry on. No data is at risk, because
+                // garbage collection never trusts a metadata service that was bootstrapped after
+                // the disk came into use.
                 reject_reinitialized_metadata(node.find_disk_unknown_to_metadata(metadata).await.unwrap_or(None))?;
             }
             error = node.all_disks_failed() => match should_wait_for_disks(&error, file) {
@@ -516,9 +516,9 @@ async fn heartbeat_loop(
             .register_if_needed(metadata, file, disks, node)
             .await?;
         let mut lost_disks: Vec<DiskId> = poisoned_disks.borrow_and_update().clone();
-        // If a lost disk can be replaced, exit instead of reporting it. The restarted process
-        // reports the loss together with the replacement, so that the disk's placement group slots
-        // move only once.
+        // If a lost disk can be replaced, exit instead of reporting the loss. The restarted process
+        // reports the loss together with the replacement disk, so that the lost disk's placement
+        // group slots are reassigned only once.
         let disk_to_replace = disks
             .iter()
             .find(|disk| lost_disks.contains(&disk.id) && disk.needs_replacement());
@@ -551,8 +551,8 @@ async fn heartbeat_loop(
         }
         node.set_map(&map);
         node.set_feature_level(metadata.level());
-        // Once ready, a node stays ready during later repairs, so that those repairs do not hold up
-        // a rolling restart.
+        // Once ready, a node stays ready even if repair runs again later, so that such repairs do
+        // not hold up a rolling restart.
         if !readiness.is_ready() && registration.is_included_in(&map) {
             readiness.set(check_caught_up(node, &tasks.repair, &map, node_id));
         }
@@ -595,9 +595,10 @@ async fn heartbeat_loop(
                     // heartbeat tries again.
                     drop(metadata.refresh_map().await);
                 } else if response.epoch < map.epoch {
-                    // Either the metadata replica lags behind, or the metadata was lost and
-                    // bootstrapped again. If the query for unknown disks fails, the next heartbeat
-                    // repeats it.
+                    // The service's map is older than this node's. Either the responding replica
+                    // lags behind, or the metadata was lost and bootstrapped again; a disk that the
+                    // service does not know shows the latter. If that query fails, the next
+                    // heartbeat repeats it.
                     reject_reinitialized_metadata(
                         node.find_disk_unknown_to_metadata(metadata)
                             .await

@@ -1,8 +1,8 @@
 //! Registers a running node's endpoints and disks with the cluster.
 //!
-//! A new disk is registered only once it is open: otherwise the disk would be considered lost if
-//! its directory were still empty at the next start. A node does not register while none of its
-//! disks is open, because registering marks the node as up.
+//! A new disk is registered only once it is open. If it were registered earlier and its directory
+//! were still empty at the next start, it would be considered lost. A node does not register while
+//! none of its disks is open, because registering marks the node as up.
 
 use super::disks::ConfiguredDisk;
 use super::waiting::retry_until_response;
@@ -31,7 +31,8 @@ impl Registration {
         self.epoch.is_some_and(|epoch| map.epoch >= epoch)
     }
 
-    /// Registers the node if it is not registered yet, or has opened a new disk.
+    /// Registers the node if it has not registered yet, or has opened a new disk since. Does
+    /// nothing while none of its disks is open.
     pub(super) async fn register_if_needed(
         &mut self,
         metadata: &Metadata,

@@ -31,8 +31,8 @@ pub async fn was_removed(metadata: &Metadata, node_id: NodeId) -> Result<bool> {
         .await
     {
         Ok(response) => Ok(response == ClusterResponse::WasRemoved(true)),
-        // The cluster does not support this query until its upgrade completes. A removed node still
-        // detects its removal when it restarts.
+        // The cluster does not support this query until its upgrade completes. Assume that the node
+        // was not removed; a removed node still detects its removal when it restarts.
         Err(MetadataError::FeatureLevelTooLow { .. }) => Ok(false),
         Err(error) => Err(error.into()),
     }

@@ -1,6 +1,6 @@
 //! Tracks changes in the set of metadata replicas. Every process saves the replicas' current
-//! addresses. A replica that is configured with `replaces` also carries out that replacement
-//! itself.
+//! addresses to a local cache file. A replica that is configured with `replaces` also takes over
+//! the replaced replica's place as a Raft voter.
 
 use crate::config::{ClusterSection, save_known_replicas};
 use crate::connect::connect;
@@ -67,8 +67,8 @@ async fn save_addresses(config_path: &Path, cluster_id: &str, replicas: Vec<Host
     }
 }
 
-/// Makes this process's replica, at `address`, a voter in place of `old_replica_id`. Does nothing
-/// if the old replica has already left.
+/// Makes this process's replica, at `address`, a voter in place of `old_replica_id`, retrying until
+/// that succeeds. Does nothing if the old replica is no longer a member of any group.
 pub(super) async fn replace_with_retries(
     cluster: ClusterSection,
     address: HostPort,

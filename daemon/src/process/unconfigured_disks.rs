@@ -1,8 +1,8 @@
 //! Tracks disks that the cluster assigns to a node, but that the node's configuration no longer
 //! lists. These are typically lost disks whose replacements have new ids.
 //!
-//! Such disks are reported as lost only after the timeout for missing disks. The delay lets an
-//! operator correct a wrong configuration, since a disk that is marked lost is never used again.
+//! Such disks are reported as lost only after the missing-disk timeout. The delay gives an operator
+//! time to correct a wrong configuration, because a disk that is marked lost is never used again.
 
 use super::disks::ConfiguredDisk;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,10 +13,12 @@ use tenfour_placement::{ClusterMap, Disk, DiskState};
 use tenfour_types::shard_service::DiskStatus;
 use tenfour_types::{DiskId, NodeId, Scaled};
 
-/// Returns the ids of the disks that the configuration covers, by id or by directory.
+/// Returns the ids of the disks that the node's configuration accounts for: the configured ids, and
+/// the ids of other disks found in configured directories.
 ///
 /// A replacement disk's id is recorded only in its directory. An unreadable `replace_lost`
-/// directory could therefore hold any disk, so all disks in the map then count as configured.
+/// directory could therefore hold any disk, so in that case all disks in the map count as
+/// configured.
 pub fn configured_disk_ids(
     disks: &[ConfiguredDisk<'_>],
     node: &Node,
@@ -56,8 +58,8 @@ impl UnconfiguredDisks {
         }
     }
 
-    /// Returns the unconfigured disks whose timeout has expired. `map` must include the node's
-    /// current registration.
+    /// Updates the set of unconfigured disks, and returns those whose timeout has expired. `map`
+    /// must include the node's current registration.
     pub fn lost_disks(
         &mut self,
         map: &ClusterMap,

@@ -33,7 +33,7 @@ pub trait Validate {
     /// Checks the syntax and range of each option. Works on any machine.
     fn validate_options(&self) -> Result<()>;
     /// Checks the files, disks and addresses that the options refer to. Works only on the process's
-    /// own host.
+    /// own host. `path` is the configuration file.
     fn validate_host(&self, path: &Path) -> Result<()>;
     /// Returns the TCP addresses that the process listens on.
     fn tcp_listeners(&self) -> Vec<HostPort>;
@@ -53,8 +53,8 @@ fn require_at_least(option_name: &str, size: ByteSize, min_bytes: usize) -> Resu
     Ok(())
 }
 
-/// Checks the syntax of the addresses in a `listen` or `rdma_listen` option. Returns those that
-/// consist of a host and a port.
+/// Checks the syntax of the addresses in a `listen`, `client_listen` or `rdma_listen` option.
+/// Returns only the TCP `HOST:PORT` entries.
 fn parse_fabric_addresses(option_name: &str, addresses: &[String]) -> Result<Vec<HostPort>> {
     let mut host_ports = Vec::new();
     for address in addresses {

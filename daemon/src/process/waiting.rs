@@ -1,5 +1,5 @@
-//! Retries requests to the metadata service. A process may legitimately start before the service is
-//! up, or before its host names resolve.
+//! Retries connections and requests to the metadata service. A process may legitimately start
+//! before the service is up, or before the replicas' host names resolve.
 
 use crate::connect::NotBootstrappedError;
 use anyhow::Result;
@@ -16,7 +16,7 @@ const CONNECT_BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Durat
 /// Initial and maximum backoff between retries of a metadata request.
 const REQUEST_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(4));
 
-/// Connects, retrying on transient errors.
+/// Calls `connect` until it succeeds or fails with a non-transient error.
 pub async fn connect_when_ready(connect: impl AsyncFn() -> Result<Metadata>) -> Result<Metadata> {
     let (mut log_limiter, mut backoff) = (
         LogLimiter::default(),
@@ -41,8 +41,8 @@ pub async fn connect_when_ready(connect: impl AsyncFn() -> Result<Metadata>) -> 
     }
 }
 
-/// Retries a request until the metadata service responds. A temporary outage must not stop the node
-/// from serving its open disks.
+/// Retries a request until the metadata service responds, so that a temporary outage does not make
+/// a node exit and stop serving its disks.
 pub(super) async fn retry_until_response<T, A: Future<Output = Result<T, MetadataError>>>(
     send_request: impl Fn() -> A,
 ) -> Result<T, MetadataError> {

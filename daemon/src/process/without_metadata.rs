@@ -1,8 +1,8 @@
-//! Backup-only mode: while a node waits for the metadata service, it serves the metadata backups on
-//! its disks for a restore, and nothing else.
+//! Backup-only mode: while a starting node waits for the metadata service, it serves only the
+//! metadata backups on its disks, so that they can be restored.
 //!
-//! If all metadata is lost, those backups are the only remaining copy. A node that started before
-//! the loss keeps serving normally, and does not need this mode.
+//! If all metadata is lost, those backups are the only remaining copy. A node that was already
+//! running before the loss keeps serving normally, and does not need this mode.
 
 use crate::config::{DiskSection, NodeFile};
 use anyhow::{Context, Result};
@@ -15,11 +15,12 @@ use tenfour_rdma::ListenEndpoint;
 use tenfour_types::{LogLimiter, NodeId, Scaled};
 use tokio::time::{Instant, sleep};
 
-/// Delay before entering backup-only mode, and between failed attempts to enter it. The delay gives
-/// metadata replicas that start together with the node enough time to respond.
+/// Delay before entering backup-only mode, and between failed attempts to enter it. It gives
+/// metadata replicas that start together with the node time to come up.
 const BACKUPS_ONLY_DELAY: Duration = Duration::from_secs(10);
 
-/// Waits for `connect_future`, serving the metadata backups in the meantime.
+/// Waits for `connect_future`. If that takes longer than `BACKUPS_ONLY_DELAY`, serves the metadata
+/// backups until it completes.
 pub(super) async fn serve_backups_until<T>(
     node_file: &NodeFile,
     listen_endpoints: &[ListenEndpoint],
@@ -61,8 +62,9 @@ pub(super) async fn serve_backups_until<T>(
     }
 }
 
-/// Opens the disks that are present, trusting the disk id in each superblock. That is safe, because
-/// no shards are written in this mode. Returns `None` if there are no disks, as on a new host.
+/// Starts a backup-only node on the disks that are present. It trusts the disk id in each
+/// superblock, which is safe because no shards are written in this mode. Returns `None` if there
+/// are no disks, as on a new host.
 async fn start_backup_only_node(
     file: &NodeFile,
     listen_endpoints: &[ListenEndpoint],

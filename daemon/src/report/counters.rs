@@ -31,13 +31,14 @@ pub async fn read_totals(sockets: &[PathBuf]) -> Option<Counters> {
     totals
 }
 
-/// Returns the counters of each gateway that responds, labelled with its socket's file name without
-/// the extension.
+/// Returns the counters of each gateway that responds, paired with the gateway's name (its socket's
+/// file name without the extension).
 pub async fn read_per_gateway(sockets: &[PathBuf]) -> Vec<(String, Counters)> {
     read_all(sockets.to_vec()).await
 }
 
-/// Returns the request metrics of each gateway that responds.
+/// Returns the request metrics of each gateway that responds. `sockets` holds the counters sockets,
+/// from which the request metrics sockets are derived.
 pub async fn request_metrics<T: DeserializeOwned>(sockets: &[PathBuf]) -> Vec<(String, T)> {
     read_all(
         sockets
@@ -86,7 +87,7 @@ async fn read<T: DeserializeOwned>(path: &Path) -> Result<T> {
     )?)
 }
 
-/// Time spent in one stage of the data path between two readings.
+/// Time spent in one stage of the data path between two snapshots of the counters.
 #[derive(Clone, Copy, Debug)]
 pub struct StageUsage {
     pub name: &'static str,
@@ -102,7 +103,8 @@ const STAGES: [&str; 7] = [
     "receive", "encode", "fanout", "pack", "commit", "lookup", "gather",
 ];
 
-/// Returns the time spent in each stage between two readings, omitting stages that did not run.
+/// Returns the time spent in each stage between two snapshots of the counters, omitting stages that
+/// did not run.
 pub fn stage_usage(old_counters: &Counters, new_counters: &Counters) -> Vec<StageUsage> {
     let counter_increase = |name: String| {
         let value_in = |counters: &Counters| counters.get(&name).copied().unwrap_or(0);
@@ -121,7 +123,7 @@ pub fn stage_usage(old_counters: &Counters, new_counters: &Counters) -> Vec<Stag
         .collect()
 }
 
-/// Adds the increase between two readings to `sums`.
+/// Adds each counter's increase between the two snapshots to `sums`.
 pub fn add_delta(sums: &mut Counters, old_counters: &Counters, new_counters: &Counters) {
     for (name, value) in new_counters {
         let counter_increase = value.saturating_sub(old_counters.get(name).copied().unwrap_or(0));

@@ -7,7 +7,7 @@ use tenfour_kms::master::MasterKeys;
 use tenfour_metadata_client::api::{Bucket, Config};
 use tenfour_ops::encryption::bucket_default::Rule;
 
-/// Returns the buckets whose default encryption uses this key.
+/// Returns the names of the buckets whose default encryption uses the key `key_id`.
 pub fn buckets_using_key(config: &Config, key_id: &str) -> Vec<String> {
     let uses_key = |bucket: &&Bucket| {
         let rule = Rule::from_settings(&config.bucket_settings(bucket.id));
@@ -26,8 +26,9 @@ pub fn buckets_using_key(config: &Config, key_id: &str) -> Vec<String> {
         .collect()
 }
 
-/// Returns the lines about encryption keys for `tenfour status`. Returns no lines if there are no
-/// keys and no gateway has a master key problem.
+/// Returns the lines about encryption keys for `tenfour status`. The result is empty if the cluster
+/// has no keys and no gateway has a missing or wrong master key. `counters` are the gateways'
+/// summed counters.
 pub fn to_text(config: &Config, counters: Option<&Counters>) -> Vec<String> {
     let keyring = Keyring::from_config(config);
     let (key_count, pending_deletion_count) = (
@@ -71,8 +72,9 @@ pub fn to_text(config: &Config, counters: Option<&Counters>) -> Vec<String> {
     lines
 }
 
-/// Describes the encryption keys restored from a backup: which master key wraps them, and whether
-/// that master key is available.
+/// Describes the encryption keys restored from a backup: which master key wraps them and, if
+/// `available_keys` is given, whether that master key is among them. Returns `None` if there are no
+/// keys.
 pub fn describe_restored(config: &Config, available_keys: Option<&MasterKeys>) -> Option<String> {
     let keyring = Keyring::from_config(config);
     let key_count = keyring.keys().count();

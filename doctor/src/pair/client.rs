@@ -29,7 +29,8 @@ const LATENCY_WARNING_THRESHOLD: Duration = Duration::from_millis(5);
 /// Clock skew that causes a warning. Version timestamps, object lock retention and lifecycle rules
 /// depend on synchronised clocks.
 const SKEW_WARNING_THRESHOLD: Duration = Duration::from_secs(1);
-/// Clock skew at which requests are rejected, because their signatures appear to have expired.
+/// Clock skew at which signed S3 requests are rejected, because their timestamps are too far from
+/// the gateway's clock.
 const SKEW_FATAL_THRESHOLD: Duration = Duration::from_mins(15);
 
 /// Checks the network path to the host `peer`.
@@ -91,7 +92,7 @@ pub async fn check(root: &HostRoot, host_config: &HostConfig, peer: &str) -> Res
     Ok(findings)
 }
 
-/// Parses an address; the port is optional.
+/// Parses `host` or `host:port`. The port defaults to `PORT`.
 fn parse_address(text: &str) -> Result<HostPort> {
     if let Ok(ip) = text.trim_matches(['[', ']']).parse::<IpAddr>() {
         return Ok(HostPort::Ip(SocketAddr::new(ip, PORT)));
@@ -147,7 +148,8 @@ async fn check_latency_and_clock_skew(
     ])
 }
 
-/// Returns the finding for a clock skew. The shortest round trip bounds the measurement error.
+/// Returns the finding for a clock skew. The measurement may be off by up to `min_round_trip`,
+/// which is therefore subtracted before comparing with the thresholds.
 fn skew_finding(skew: Duration, min_round_trip: Duration, peer_ip: IpAddr) -> Finding {
     let text = format!("the clocks differ by {:.1} ms", skew.as_secs_f64() * 1e3);
     let with_clock_fix = |finding: Finding| {
@@ -196,7 +198,8 @@ async fn check_mtu(
     ))
 }
 
-/// Returns the findings for the MTUs of both hosts and the largest packet that was echoed.
+/// Returns findings that compare the two hosts' MTUs with each other and with the measured path
+/// MTU, `largest_echoed_bytes`.
 fn mtu_findings(
     interface: &str,
     peer_address: SocketAddr,

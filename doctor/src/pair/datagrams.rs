@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 /// Maximum size of an IP packet.
 const PACKET_BYTES_MAX: usize = 65_535;
-/// A packet size that every network carries.
+/// Smallest probe size. Every IP network is expected to carry packets of this size.
 pub const PACKET_BYTES_MIN: usize = 576;
 /// Combined size of the IP and UDP headers.
 const HEADER_BYTES_V4: usize = 28;
@@ -36,8 +36,8 @@ pub async fn bind_no_fragment(address: SocketAddr) -> io::Result<UdpSocket> {
     Ok(socket)
 }
 
-/// Echoes datagrams from `peer_ip` that start with `token`. Never returns, even if `socket` is
-/// `None`.
+/// Echoes datagrams from `peer_ip` that start with `token`. Never returns; if `socket` is `None`,
+/// it waits forever.
 pub async fn echo_datagrams(
     socket: Option<&UdpSocket>,
     token: [u8; 16],
@@ -123,7 +123,8 @@ async fn is_echoed(socket: &UdpSocket, token: [u8; 16], payload_bytes: usize) ->
     false
 }
 
-/// Returns the outgoing interface for `peer_ip`, according to `/proc/net/route`.
+/// Returns the outgoing interface for `peer_ip`, according to `/proc/net/route`. Returns `None` for
+/// a remote IPv6 peer, since that table is IPv4 only.
 pub fn outgoing_interface(root: &HostRoot, local_ip: IpAddr, peer_ip: IpAddr) -> Option<String> {
     if local_ip == peer_ip || peer_ip.is_loopback() {
         return Some("lo".to_owned());

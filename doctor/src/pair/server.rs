@@ -1,6 +1,6 @@
-//! Server side (`tenfour doctor --serve`): echoes datagrams and reports its time. It also listens
-//! on the ports of the configured processes, so that firewall problems are found before those
-//! processes run.
+//! Server side (`tenfour doctor --serve`): echoes datagrams and reports its time. During a session
+//! it also listens on the ports configured for this host's tenfour processes, so that firewall
+//! problems can be found before those processes are started.
 
 use super::datagrams::{bind_no_fragment, echo_datagrams, interface_mtu, outgoing_interface};
 use super::session::{DoctorSession, PeerInfo, Side, TestPort, TimeRequest};
@@ -123,8 +123,8 @@ async fn serve_peer(
     }
 }
 
-/// Returns the TCP addresses of this host's configured processes, and a temporary listener for each
-/// address that is not in use yet.
+/// Returns the TCP listen addresses configured for this host's tenfour processes, and a temporary
+/// listener for each address that is not in use yet.
 async fn open_test_ports(
     host_config: &HostConfig,
     local_ip: IpAddr,

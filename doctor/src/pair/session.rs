@@ -14,8 +14,8 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// Sent in the handshake to identify this protocol, since other processes of the cluster use the
-/// same key.
+/// Identifies this protocol in the handshake. The cluster key alone cannot, because every process
+/// of the cluster uses it.
 const PROTOCOL_HELLO: &[u8] = b"doctor 1";
 /// Matches the handshake timeout of all other cluster connections.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -33,8 +33,8 @@ pub struct PeerInfo {
     /// RDMA device, which intercepts those datagrams.
     #[serde(rename = "returns_roce")]
     pub echoes_roce: bool,
-    /// Addresses of the server's configured processes. Each has a listener for the duration of the
-    /// session.
+    /// TCP listen addresses configured for the tenfour processes on the server's host. Each has a
+    /// listener for the duration of the session.
     #[serde(rename = "offers")]
     pub test_ports: Vec<TestPort>,
 }

@@ -1,4 +1,5 @@
-//! Benchmark baselines: `reed-solomon-erasure` through its usual API, ISA-L, and memory bandwidth.
+//! Benchmark baselines: `reed-solomon-erasure`, ISA-L, and a loop that measures memory bandwidth
+//! alone.
 
 use reed_solomon_erasure::galois_8::ReedSolomon;
 use tenfour_types::limits::CRC_BLOCK_BYTES;
@@ -17,8 +18,8 @@ pub(super) const ISA_L_NAME: &str = "isa-l";
 pub(super) const ISA_L_AVX2_NAME: &str = "isa-l-avx2";
 pub(super) const MEMORY_BANDWIDTH_NAME: &str = "bound";
 
-/// Returns all baselines, starting with the reference. The memory bandwidth baselines all share one
-/// name, so that only the fastest of them is reported.
+/// Returns all baselines, starting with `reed-solomon-erasure`. The memory bandwidth baselines all
+/// share one name, so that their results are merged and only the fastest is reported.
 pub(super) fn baselines(options: &Options) -> Result<Vec<Box<dyn Candidate>>, BenchError> {
     let mut candidates: Vec<Box<dyn Candidate>> = vec![Box::new(reference_candidate()?)];
     if let Some(path) = &options.isa_l {
@@ -47,7 +48,7 @@ pub(super) fn baselines(options: &Options) -> Result<Vec<Box<dyn Candidate>>, Be
     Ok(candidates)
 }
 
-/// The reference library, called on the shards in place so that the timing includes no copying.
+/// `reed-solomon-erasure`, called on the shards in place so that the timing includes no copying.
 struct ReferenceCandidate(ReedSolomon);
 
 fn reference_candidate() -> Result<ReferenceCandidate, BenchError> {

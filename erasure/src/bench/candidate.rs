@@ -1,5 +1,6 @@
-//! Benchmark candidates built from this crate's code: the codec with each kernel, a plain matrix
-//! product with the best kernel, and a CRC-32C variant for comparison.
+//! Benchmark candidates built from this crate's code: the codec with each SIMD kernel,
+//! reconstruction by a plain matrix product with the fastest kernel, and an encoder that computes
+//! CRC-32C instead of CRC-64/NVME.
 
 use std::sync::Arc;
 
@@ -52,7 +53,8 @@ pub(super) fn split<'a>(
     ([d0, d1, d2, d3, d4, d5, d6, d7, d8, d9], [p0, p1, p2, p3])
 }
 
-/// Splits a stripe into the ten source shards of a plan and the output shards.
+/// Splits a stripe into the ten shards that a reconstruction reads (`sources`) and the shards that
+/// it writes.
 pub(super) fn sources_and_outputs<'a>(
     shards: &'a mut Shards<'_>,
     sources: &[usize; DATA_SHARDS],
@@ -151,8 +153,8 @@ impl Candidate for CodecCandidate {
     }
 }
 
-/// Reconstructs four shards with a plain matrix product, which takes 40 multiplications. This is
-/// the baseline for the codec's syndrome decoding, which takes 26.
+/// Reconstructs four shards with a plain matrix product, which takes 40 GF(2^8) multiplications per
+/// byte position. This is the baseline for the codec's syndrome decoding, which takes 26.
 struct MatrixProductCandidate {
     name: String,
     kernel: Box<dyn Kernel>,

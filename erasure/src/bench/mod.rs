@@ -32,7 +32,7 @@ pub struct Options {
     pub isa_l: Option<PathBuf>,
     /// Number of rounds. The median is reported.
     pub rounds: usize,
-    /// Minimum CPU time for which each candidate runs in each round.
+    /// Minimum CPU time for which a candidate runs one operation in one round.
     pub slice: Duration,
 }
 
@@ -93,7 +93,7 @@ impl Operation {
 /// Whether a stripe is in cache when it is processed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Residency {
-    /// The same stripe is processed repeatedly, so it stays in cache as far as it fits.
+    /// The same stripe is processed repeatedly, so as much of it as fits stays in cache.
     Warm,
     /// The benchmark cycles through more stripes than the last-level cache holds, so each stripe
     /// comes from main memory.
@@ -123,7 +123,7 @@ pub enum BenchError {
     /// The benchmark's memory could not be allocated.
     #[error("failed to allocate benchmark memory: {0}")]
     Memory(#[from] std::io::Error),
-    /// A candidate produced incorrect output.
+    /// A candidate's output differs from that of `reed-solomon-erasure`.
     #[error(
         "the output of {kernel} differs from reed-solomon-erasure ({operation} on shards of {shard_bytes} \
          bytes)"
@@ -136,7 +136,7 @@ pub enum BenchError {
         /// Shard payload size.
         shard_bytes: usize,
     },
-    /// The reference implementation cannot run on this machine.
+    /// `reed-solomon-erasure`, against which all output is verified, cannot run on this processor.
     #[error(
         "reed-solomon-erasure does not run on this processor, so there is no reference to compare \
          with"

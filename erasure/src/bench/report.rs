@@ -17,10 +17,10 @@ pub struct Report {
     pub(super) goal_results: Vec<GoalResult>,
 }
 
-/// The result for one kernel, operation, shard size and residency.
+/// The result for one candidate implementation, operation, shard size and cache state.
 #[derive(Debug, Clone)]
 pub struct Row {
-    /// Name of the kernel. The names of this crate's kernels start with `tenfour-`.
+    /// Name of the candidate implementation. The names of this crate's own start with `tenfour-`.
     pub kernel: String,
     /// The operation measured.
     pub operation: Operation,
@@ -30,8 +30,8 @@ pub struct Row {
     pub residency: Residency,
     /// Median throughput in GB/s, counting only data bytes (ten times the shard size).
     pub gb_per_s: f64,
-    /// Throughput relative to the memory bandwidth baseline, which does the same reads and writes
-    /// without arithmetic.
+    /// Ratio of this throughput to the upper bound set by memory bandwidth. The bound is measured
+    /// with a loop that does the same reads and writes without arithmetic.
     pub to_bound: Option<f64>,
     /// Throughput relative to `reed-solomon-erasure` with `simd-accel`.
     pub to_reference: Option<f64>,
@@ -171,8 +171,8 @@ impl fmt::Display for Report {
     }
 }
 
-/// Writes the table for one operation. It has a row per kernel and a column per shard size and
-/// residency, followed by rows with the first kernel's ratios to the baselines.
+/// Writes the table for one operation. It has a row per candidate and a column per shard size and
+/// cache state, followed by rows with the first candidate's ratios to the baselines.
 fn write_table(
     formatter: &mut fmt::Formatter<'_>,
     operation: Operation,

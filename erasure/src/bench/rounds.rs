@@ -15,7 +15,7 @@ use crate::bench::{BenchError, Operation, Options, Residency};
 
 /// Largest shard size for which a stripe fits in the benchmark's memory region.
 const BENCH_SHARD_BYTES_MAX: usize = 16 << 20;
-/// Bytes encoded between clock reads. The clock is read rarely, because one read takes as long as
+/// Bytes encoded between clock reads. The clock is read rarely, because reading it takes as long as
 /// encoding 20 kB.
 const BYTES_PER_CLOCK_READ: usize = 4 << 20;
 
@@ -69,8 +69,8 @@ pub fn measure(options: &Options, mut progress: impl FnMut(&str)) -> Result<Repo
     })
 }
 
-/// Encodes all stripes with the reference, and verifies every candidate's output on the first
-/// stripe.
+/// Encodes all stripes with `reed-solomon-erasure`, and verifies every candidate's output on the
+/// first stripe.
 fn verify_candidates(
     candidates: &mut [Box<dyn Candidate>],
     stripes: &mut [Shards<'_>],

@@ -9,7 +9,7 @@ pub(super) struct Entry {
     pub(super) rates: Vec<f64>,
 }
 
-/// All samples for one shard size and residency.
+/// The throughput of all candidates for one shard size and cache state.
 pub(super) struct Samples {
     pub(super) entries: Vec<Entry>,
 }

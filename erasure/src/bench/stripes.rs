@@ -12,8 +12,8 @@ use crate::kernel::baselines::Pages;
 const REGION_BYTES: usize = 256 << 20;
 /// Space for a header before each payload.
 const HEADROOM_BYTES: usize = 1024;
-/// Offset between adjacent shards, modulo 4 KiB. Without this offset, the 14 shards would map to
-/// the same L1 cache sets and evict each other.
+/// Extra distance between adjacent shards, beyond a multiple of 4 KiB. Without it, the 14 shards
+/// would map to the same L1 cache sets and evict each other.
 const STAGGER_BYTES: usize = 256;
 
 /// The 14 shards of one stripe.

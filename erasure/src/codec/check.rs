@@ -68,7 +68,8 @@ pub(super) fn validate_reconstruct(
     Ok(shard_bytes)
 }
 
-/// Like `validate_reconstruct`, for shards with block checksums.
+/// Like `validate_reconstruct`, but also checks that the shards are small enough to have block
+/// checksums.
 pub(super) fn validate_reconstruct_verified(
     present_shards: &[Option<Source<'_>>; TOTAL_SHARDS],
     outputs: &[Rebuilt<'_>],

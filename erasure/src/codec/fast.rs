@@ -23,8 +23,8 @@ pub(crate) struct KernelCodec {
     kernel: Box<dyn Kernel>,
     /// Calls that read and write more bytes than this use non-temporal stores, because their output
     /// would not stay in the core's private cache anyway. Regular stores read each cache line
-    /// before overwriting it, which would waste a fifth of the bandwidth. For smaller calls,
-    /// non-temporal stores are slower.
+    /// before overwriting it, which would waste a fifth of the memory bandwidth. For smaller calls,
+    /// non-temporal stores are slower than regular ones.
     non_temporal_threshold_bytes: usize,
 }
 

@@ -31,7 +31,8 @@ pub trait Codec: Send + Sync + Debug {
     /// Returns the name that [`by_name`] accepts.
     fn name(&self) -> &'static str;
 
-    /// Whether encoding a stripe in one call is cheaper than encoding it in chunks.
+    /// Whether callers should pass a whole stripe to each `encode` call instead of splitting it
+    /// into chunks. True for codecs with a high cost per call, such as a GPU.
     fn takes_whole_stripes(&self) -> bool {
         false
     }
@@ -59,9 +60,9 @@ pub trait Codec: Send + Sync + Debug {
         rebuild: &mut [(usize, &mut [u8])],
     ) -> Result<(), CodecError>;
 
-    /// Like [`reconstruct`](Codec::reconstruct), for shards that may be corrupt. In the same pass,
-    /// verifies the ten input shards against their checksums and computes the checksums of the
-    /// rebuilt shards. Shards must be at most `SHARD_BYTES_MAX` long.
+    /// Like [`reconstruct`](Codec::reconstruct), for shards that may be corrupt. While
+    /// reconstructing, verifies the ten input shards against their checksums and computes the
+    /// checksums of the rebuilt shards. Shards must be at most `SHARD_BYTES_MAX` long.
     ///
     /// After [`CodecError::BadShard`] the output buffers are invalid; retry without the corrupt
     /// shard.
@@ -187,19 +188,19 @@ pub enum CodecError {
         /// Number of shards present.
         present: usize,
     },
-    /// A requested shard index is out of range.
+    /// The index of a shard to rebuild is out of range.
     #[error("invalid shard index {index}")]
     NoSuchShard {
         /// The invalid index.
         index: usize,
     },
-    /// A requested shard is already present.
+    /// A shard to rebuild is also among the present shards.
     #[error("shard {index} is present and does not need to be rebuilt")]
     NotMissing {
         /// Index of the shard.
         index: usize,
     },
-    /// A shard was requested twice.
+    /// The list of shards to rebuild contains the same index twice.
     #[error("shard {index} was requested twice")]
     AskedTwice {
         /// Index of the shard.
@@ -211,7 +212,8 @@ pub enum CodecError {
         /// Index of the shard.
         index: usize,
     },
-    /// A shard does not match its checksums, or has too few checksums. Retry without that shard.
+    /// An input shard does not match its checksums, or was given too few checksums. Retry without
+    /// that shard.
     #[error("block {block} of shard {index} does not match its checksum")]
     BadShard {
         /// Index of the shard.
@@ -219,7 +221,7 @@ pub enum CodecError {
         /// Zero-based index of the block.
         block: usize,
     },
-    /// The reference implementation rejected arguments that had passed validation.
+    /// `reed-solomon-erasure` rejected arguments that had passed this crate's validation.
     #[error("reed-solomon-erasure: {0}")]
     Reference(reed_solomon_erasure::Error),
 }

@@ -77,7 +77,7 @@ impl Codec for ReferenceCodec {
         Ok(())
     }
 
-    /// The code is linear, so the parity delta is the parity of the data delta.
+    /// The erasure code is linear, so the change in parity equals the parity of the change in data.
     fn update(
         &self,
         index: usize,

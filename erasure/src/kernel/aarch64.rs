@@ -1,10 +1,11 @@
 //! The AArch64 kernel: nibble table lookups with `tbl`, 16 bytes at a time.
 //!
-//! `./check` runs this kernel under emulation; it has not been measured on real hardware.
+//! The `./check` script tests this kernel under emulation. Its speed has not been measured on real
+//! hardware.
 //!
 //! Checksums are computed in a second pass, while the data is still in cache. Fusing the two passes
-//! would not help, because a fused loop could not use wider carry-less multiplications. LLVM's
-//! model of Neoverse V2 also predicts no gain.
+//! would not help: the fused loop would have no wider carry-less multiplication than the separate
+//! pass has. LLVM's scheduling model of Neoverse V2 also predicts no gain.
 //!
 //! The kernel uses no non-temporal stores, because the architecture's non-temporal pair store is
 //! only a hint and has no intrinsic.

@@ -1,7 +1,7 @@
 //! Detection of a core's private cache size, and prefetch helpers.
 //!
-//! Invariant: detection always returns a value, whatever the processor or hypervisor reports. Miri
-//! has no `cpuid`, so the defaults apply under Miri.
+//! Detection never fails: if the processor or hypervisor reports nothing usable, a default applies.
+//! The defaults also apply under Miri, which has no `cpuid`.
 
 use super::vector::Vector;
 use std::sync::OnceLock;
@@ -11,19 +11,20 @@ use tenfour_types::limits::{DATA_SHARDS, SHARD_ALIGN_BYTES};
 /// cores.
 const PRIVATE_CACHE_BYTES_DEFAULT: usize = 1 << 20;
 
-/// Returns the size of a core's L2 cache. The result is cached, because in a virtual machine
-/// `cpuid` takes as long as encoding a small stripe.
+/// Returns the size of a core's L2 cache. The value is detected only once, because in a virtual
+/// machine `cpuid` takes as long as encoding a small stripe.
 pub(crate) fn private_cache_bytes() -> usize {
     static L2_BYTES: OnceLock<usize> = OnceLock::new();
     *L2_BYTES.get_or_init(|| detect_l2_bytes().unwrap_or(PRIVATE_CACHE_BYTES_DEFAULT))
 }
 
-/// Whether this CPU is fastest with far prefetching. In that mode, every cache line of input from
-/// main memory is prefetched far ahead, and input that is already in cache is not prefetched.
+/// Whether this CPU is fastest with far prefetching. In that mode, input that comes from main
+/// memory is prefetched line by line, `FAR_PREFETCH_DISTANCE_BYTES` ahead. Input that is already in
+/// cache is not prefetched.
 ///
-/// On Intel, far prefetching of input from main memory saves 10% of the time. Prefetching input
-/// that is already in cache costs a third more time there. On Zen 4, far prefetching costs up to
-/// 50% more time.
+/// On Intel, far prefetching reduces the run time by 10% for input from main memory, while
+/// prefetching cached input increases it by a third. On Zen 4, far prefetching increases the run
+/// time by up to 50%.
 pub(super) fn benefits_from_far_prefetch() -> bool {
     static IS_INTEL: OnceLock<bool> = OnceLock::new();
     *IS_INTEL.get_or_init(is_intel)
@@ -47,17 +48,18 @@ fn is_intel() -> bool {
 #[cfg(not(all(target_arch = "x86_64", not(miri))))]
 fn prefetch(_address: *const u8) {}
 
-/// Prefetch distance when cache lines are prefetched in pairs.
+/// How far ahead `prefetch_ahead` prefetches. It fetches cache lines in pairs.
 const PREFETCH_DISTANCE_BYTES: usize = 256;
-/// Prefetch distance when every line is prefetched from memory.
+/// How far ahead `prefetch_far_ahead` prefetches. It fetches every cache line individually.
 const FAR_PREFETCH_DISTANCE_BYTES: usize = 1536;
 
-/// Prefetches input explicitly. With checksums, the loop has so many instructions that out-of-order
-/// execution does not issue the loads early enough.
+/// Prefetches the input shards (`streams`) a short distance ahead of `offset`. With checksums, the
+/// encode loop has so many instructions that out-of-order execution does not issue the loads early
+/// enough.
 ///
-/// One prefetch instruction fetches a pair of cache lines. Even-numbered streams are prefetched
-/// when `offset` is at the first line of a pair, and odd-numbered streams at the second line.
-/// Issuing more prefetches, issuing them all at once, or issuing them before the loads is slower.
+/// One prefetch instruction fetches a pair of cache lines. Even-numbered shards are prefetched when
+/// `offset` is at the first line of a pair, and odd-numbered shards at the second line. Issuing
+/// more prefetches, issuing them all in one iteration, or issuing them before the loads is slower.
 #[inline(always)]
 pub(super) fn prefetch_ahead(streams: &[*const u8; DATA_SHARDS], offset: usize) {
     if offset.is_multiple_of(2 * SHARD_ALIGN_BYTES) {
@@ -70,8 +72,9 @@ pub(super) fn prefetch_ahead(streams: &[*const u8; DATA_SHARDS], offset: usize) 
     }
 }
 
-/// Prefetches one cache line of every stream far ahead. Does nothing unless non-temporal stores are
-/// used (`STREAM`), because only then does the input come from main memory.
+/// Prefetches one cache line of every input shard, far ahead of `offset`. Does nothing unless
+/// non-temporal stores are used (`STREAM`), because only then is the input expected to come from
+/// main memory.
 #[inline(always)]
 pub(super) fn prefetch_far_ahead<V: Vector, const STREAM: bool>(
     streams: &[*const u8; DATA_SHARDS],
@@ -83,7 +86,7 @@ pub(super) fn prefetch_far_ahead<V: Vector, const STREAM: bool>(
     }
 }
 
-/// Prefetches one cache line of every `STEP`th stream, starting with stream `FIRST`.
+/// Prefetches the cache line at `offset` in every `STEP`th shard, starting with shard `FIRST`.
 #[inline(always)]
 fn prefetch_lines<const FIRST: usize, const STEP: usize>(
     streams: &[*const u8; DATA_SHARDS],

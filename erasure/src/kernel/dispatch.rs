@@ -10,10 +10,11 @@ use tenfour_types::limits::{PARITY_SHARDS, SHARD_ALIGN_BYTES};
 /// The calling module must define a vector type `V`, and a type `$kernel` that can only be
 /// constructed if the CPU has the features.
 ///
-/// An optional second feature set enables computing checksums in the same pass as the parity. In
-/// that case the module must also define a [`Checksum`](crate::kernel::vector::Checksum) named
-/// `Folded`. `$has_checksum_features` names a field of the kernel, which may be true only if the
-/// CPU has the second feature set.
+/// The optional arguments after the `;` enable computing checksums in the same pass as the parity.
+/// `$enable_checksums` is the `target_feature` attribute for that code. `$has_checksum_features`
+/// names a boolean field of `$kernel`, which may be true only if the CPU has those features. The
+/// calling module must then also define a [`Checksum`](crate::kernel::vector::Checksum) named
+/// `Folded`.
 macro_rules! kernel {
     ($kernel:ident, $name:literal $(, #[$enable:meta])? $(; $has_checksum_features:ident, #[$enable_checksums:meta])?) => {
         mod without_checksums {
@@ -234,7 +235,7 @@ macro_rules! loops {
     };
 }
 
-/// Defines the encode loop only.
+/// Like `loops!`, but defines only the `encode` loop.
 macro_rules! encode_loop {
     ($vector:ty, $checksum:ty $(, #[$enable:meta])?) => {
         $(#[$enable])?
@@ -249,9 +250,12 @@ macro_rules! encode_loop {
     };
 }
 
-/// Calls the const-generic instance of a function for one to four rows (outputs). The second form
-/// also selects the column count. With two or three rows, it uses a square matrix if `$columns` is
-/// at most the row count. In all other cases it uses four columns.
+/// Calls the const-generic instance of a function that matches the run-time row count (one to four
+/// outputs) and `$stream`.
+///
+/// The form that takes `$columns` also selects the instance's column count. That count equals the
+/// row count if there are two or three rows and `$columns` does not exceed the row count. Otherwise
+/// it is four.
 macro_rules! dispatch_by_row_count {
     ($rows:expr, $stream:expr, $module:ident::$function:ident $arguments:tt) => {
         match ($rows, $stream) {

@@ -53,10 +53,11 @@ impl<V: Vector> ParityConstants<V> {
 /// Computes four parity vectors from one vector of each data shard, in ten multiplications instead
 /// of forty.
 ///
-/// The code's evaluation points 0 to 13 lie in {0..15}, which is a subspace over GF(2). The sums
-/// therefore split into pairs, as in an additive FFT (Gao and Mateer, "Additive Fast Fourier
-/// Transforms over Finite Fields", 2010). This shortcut works only for this crate's parity matrix.
-/// A test checks that the shortcut matches the matrix product for each of the 80 input bits.
+/// The Reed-Solomon code's evaluation points 0 to 13 lie in {0..15}, which is a subspace over
+/// GF(2). The computation therefore splits over pairs of adjacent shards, as in an additive FFT
+/// (Gao and Mateer, "Additive Fast Fourier Transforms over Finite Fields", 2010). This shortcut
+/// works only for this crate's parity matrix. A test checks that it matches the matrix product for
+/// each of the 80 input bits (8 bits in each of 10 shards).
 ///
 /// # Safety
 /// The CPU must support the instruction set.
@@ -145,8 +146,8 @@ unsafe fn encode_with_prefetch<
     parity: &[*mut u8; PARITY_SHARDS],
     range: Range<usize>,
 ) -> [u64; TOTAL_SHARDS] {
-    // SAFETY: guaranteed by the caller; a whole vector fits between every offset and the end of the
-    // range.
+    // SAFETY: guaranteed by the caller. The range's length is a multiple of the vector size, so no
+    // access goes past its end.
     unsafe {
         let constants = ParityConstants::<V>::new();
         let checksum = S::new();
@@ -181,8 +182,8 @@ pub(super) unsafe fn product<V: Vector, S: Checksum<V>, const ROWS: usize, const
     outputs: &[*mut u8; PARITY_SHARDS],
     range: Range<usize>,
 ) -> [u64; TOTAL_SHARDS] {
-    // SAFETY: guaranteed by the caller; a whole vector fits between every offset and the end of the
-    // range.
+    // SAFETY: guaranteed by the caller. The range's length is a multiple of the vector size, so no
+    // access goes past its end.
     unsafe {
         let factors = prepare_factors::<V, DATA_SHARDS, ROWS>(rows);
         let checksum = S::new();
@@ -239,7 +240,8 @@ pub(super) unsafe fn syndrome<
     outputs: &[*mut u8; PARITY_SHARDS],
     bytes: usize,
 ) {
-    // SAFETY: guaranteed by the caller; a whole vector fits between every offset and `bytes`.
+    // SAFETY: guaranteed by the caller. `bytes` is a multiple of the vector size, so no access goes
+    // past it.
     unsafe {
         let constants = ParityConstants::<V>::new();
         let factors = prepare_factors::<V, PARITY_SHARDS, ROWS>(syndrome_matrix);
@@ -291,7 +293,8 @@ pub(super) unsafe fn correct<V: Vector, const COLLINEAR: bool, const STREAM: boo
     outputs: &[*mut u8; PARITY_SHARDS],
     bytes: usize,
 ) {
-    // SAFETY: guaranteed by the caller; a whole vector fits between every offset and `bytes`.
+    // SAFETY: guaranteed by the caller. `bytes` is a multiple of the vector size, so no access goes
+    // past it.
     unsafe {
         let third_pair_factors = [
             V::factor(third_pair_coefficients[0]),
@@ -355,7 +358,8 @@ pub(super) unsafe fn update<V: Vector>(
     parity: &[*mut u8; PARITY_SHARDS],
     bytes: usize,
 ) {
-    // SAFETY: guaranteed by the caller; a whole vector fits between every offset and `bytes`.
+    // SAFETY: guaranteed by the caller. `bytes` is a multiple of the vector size, so no access goes
+    // past it.
     unsafe {
         let factors = prepare_factors::<V, 1, PARITY_SHARDS>(&[
             [column[0]],

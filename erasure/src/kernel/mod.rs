@@ -36,8 +36,8 @@ pub(crate) use cache::private_cache_bytes;
 /// Erasure coding arithmetic for one instruction set. All slices in a call must have the same
 /// length, a multiple of 64, and there must be one to four outputs. Otherwise the call panics.
 ///
-/// With `non_temporal`, stores bypass the cache, provided that the outputs are aligned. Call
-/// [`fence`](Kernel::fence) before publishing such output to another thread or device.
+/// With `non_temporal`, stores bypass the cache, provided that the outputs are aligned to the
+/// vector size. Call [`fence`](Kernel::fence) before another thread or a device reads such output.
 pub(crate) trait Kernel: Send + Sync + Debug {
     /// Returns the name of the codec that uses this kernel.
     fn name(&self) -> &'static str;
@@ -107,7 +107,7 @@ pub(crate) trait Kernel: Send + Sync + Debug {
     );
 
     /// Updates the parity for a changed data shard: `parity[q] += column[q] · (old_data +
-    /// new_data)`.
+    /// new_data)`. `column` is that shard's column of the parity matrix.
     fn update(
         &self,
         old_data: &[u8],

@@ -13,8 +13,8 @@ pub(super) struct Scalar;
 const WORDS_PER_VECTOR: usize = 2;
 type V = Words;
 
-/// A vector of several 64-bit words, so that the compiler can use whatever SIMD instructions the
-/// target supports.
+/// A vector of several 64-bit words, which the compiler can auto-vectorize with whatever SIMD
+/// instructions the target CPU has.
 #[derive(Clone, Copy)]
 struct Words([u64; WORDS_PER_VECTOR]);
 

@@ -1,17 +1,21 @@
-//! The abstractions that the generic loops use: a vector of field elements, and a checksum that is
-//! folded in the same pass.
+//! The traits that the generic loops are written against: a vector of GF(2^8) elements, and a
+//! checksum that is computed in the same pass as the parity.
 //!
-//! All functions are unsafe because they require CPU support. Some also dereference raw pointers.
+//! All functions are unsafe because they require the CPU to support the implementation's
+//! instruction set. Some also dereference raw pointers.
 
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS};
 
-/// A SIMD register of field elements.
+/// A SIMD register of GF(2^8) elements, one per byte.
 pub(in crate::kernel) trait Vector: Copy {
     /// The size of a vector in bytes, which must be a divisor of 64.
     const BYTES: usize;
-    /// A constant in the form that `multiply` needs.
+    /// A constant multiplier, precomputed into the form that `multiply` needs, such as nibble
+    /// tables or a bit matrix.
     type Factor: Copy;
 
+    /// Converts `constant` to the form that `multiply` needs.
+    ///
     /// # Safety
     /// The CPU must support the instruction set.
     unsafe fn factor(constant: u8) -> Self::Factor;
@@ -57,6 +61,8 @@ pub(in crate::kernel) trait Checksum<V: Vector>: Copy {
     /// # Safety
     /// The CPU must support the instruction set.
     unsafe fn start(self) -> Self::State;
+    /// Returns `state` updated with the shard's next vector.
+    ///
     /// # Safety
     /// The CPU must support the instruction set.
     unsafe fn fold(self, state: Self::State, next: V) -> Self::State;
@@ -91,6 +97,8 @@ impl<V: Vector> Checksum<V> for NoChecksum {
     }
 }
 
+/// Loads the vector at `offset` of each input.
+///
 /// # Safety
 /// The CPU must support the instruction set, and `V::BYTES` bytes at `offset` from each pointer
 /// must be readable.
@@ -111,6 +119,8 @@ pub(super) unsafe fn load_all<V: Vector>(
     }
 }
 
+/// Stores each value at `offset` of the corresponding output. `STREAM` selects non-temporal stores.
+///
 /// # Safety
 /// The CPU must support the instruction set, and `V::BYTES` bytes at `offset` from each of the
 /// first `ROWS` pointers must be writable. With `STREAM`, those addresses must be aligned to

@@ -1,9 +1,9 @@
 //! Threads that compute the MD5 of many streams at once, in SIMD lanes.
 //!
-//! Data is submitted in runs: numbered sequences of chunks, such as the data of one stripe. Hashing
-//! 16 streams takes hardly longer than hashing one, so larger batches cost less CPU. A run's hash
-//! is not needed until its stripe has been written to the nodes, so hashing is deferred to build
-//! larger batches.
+//! Data is submitted in runs. A run is a list of chunks, such as the data of one stripe, and a
+//! stream's runs are numbered from 0. Hashing 16 streams takes hardly longer than hashing one, so
+//! larger batches cost less CPU. A run's hash is not needed until its stripe has been written to
+//! the nodes, so hashing is deferred to build larger batches.
 //!
 //! Hashing starts when a caller awaits a run, when enough runs are queued to fill all lanes, or
 //! when every open stream has a queued run. If only one stream is open, it is therefore hashed
@@ -29,8 +29,8 @@ use tokio::sync::oneshot;
 /// Bytes hashed per stream before the batch is re-formed to include newly queued streams.
 const SLICE_BYTES: usize = 64 << 10;
 const BLOCK_BYTES: usize = 64;
-/// CPUs per hashing thread. Few threads are needed: one thread that uses all SIMD lanes can hash
-/// data as fast as several CPUs write stripes.
+/// One hashing thread is started per this many CPUs. Few threads are needed: one thread that uses
+/// all SIMD lanes can hash data as fast as several CPUs write stripes.
 const CPUS_PER_THREAD: usize = 4;
 const THREADS_MAX: usize = 8;
 
@@ -50,8 +50,8 @@ struct PoolState<P> {
 
 struct StreamTable<P> {
     streams: HashMap<u64, StreamState<P>>,
-    /// Streams whose next run is queued, as `(not_awaited, stream_id)`. `false` sorts first, so
-    /// awaited streams come first.
+    /// Streams that are not being hashed and whose next run is queued, as `(not_awaited,
+    /// stream_id)`. `false` sorts first, so streams with a waiting caller come first.
     ready_streams: BTreeSet<(bool, u64)>,
     /// Number of streams that are being hashed.
     active_count: usize,
@@ -71,9 +71,9 @@ struct StreamState<P> {
     checksums: Option<Checksums>,
     /// Queued runs, by number.
     runs: BTreeMap<usize, Run<P>>,
-    /// Number of runs hashed so far.
+    /// Number of runs hashed so far, which is also the number of the next run to hash.
     hashed_run_count: usize,
-    /// Callers are waiting for all runs whose number is below this value.
+    /// Runs numbered below this value have a caller waiting for them.
     awaited_run_count: usize,
 }
 
@@ -180,8 +180,8 @@ impl<P> Stream<P> {
         }
     }
 
-    /// Returns the MD5 of all runs, and their CRC-64/NVME if requested. Returns `None` if a run has
-    /// not been hashed yet.
+    /// Returns the MD5 of the stream's data, and its CRC-64/NVME if requested. Returns `None` if a
+    /// run has not been hashed yet.
     pub(crate) fn finish(self) -> Option<([u8; 16], Option<u64>)> {
         let state = self.shared.table.lock().remove(self.id)?;
         let Checksums { md5, crc64 } = state.checksums.filter(|_| state.runs.is_empty())?;
@@ -193,7 +193,8 @@ impl<P> Drop for Stream<P> {
     fn drop(&mut self) {
         let mut table = self.shared.table.lock();
         let removed_state = table.remove(self.id);
-        // Other streams may have been deferred only because this stream had no queued run.
+        // Other streams may have been waiting for this one to queue a run, so a batch may now be
+        // due.
         self.shared.wake_thread_if_needed(&table);
         drop(table);
         drop(removed_state);
@@ -216,7 +217,7 @@ impl<P> Clone for RunSubmitter<P> {
 }
 
 impl<P> RunSubmitter<P> {
-    /// Returns the number of open streams, including this one.
+    /// Returns the number of open streams in the whole pool, including this one.
     pub(crate) fn stream_count(&self) -> usize {
         self.shared.table.lock().streams.len().max(1)
     }
@@ -386,7 +387,7 @@ impl<P: AsRef<[u8]>> PoolState<P> {
             MutexGuard::unlocked(&mut table, || self.hash_slice(&mut active_streams));
             let completions = table.put_back(active_streams);
             if !completions.is_empty() {
-                // Release the lock before notifying, because the waiters will take it at once.
+                // Unlock the table before notifying, because the woken tasks lock it immediately.
                 MutexGuard::unlocked(&mut table, || {
                     for completion in completions {
                         // The waiter may have been dropped.
@@ -397,7 +398,7 @@ impl<P: AsRef<[u8]>> PoolState<P> {
         }
     }
 
-    /// Advances each stream by [`SLICE_BYTES`], or until one of the runs ends.
+    /// Hashes [`SLICE_BYTES`] of each stream, stopping early if any stream's run ends.
     fn hash_slice(&self, active_streams: &mut [ActiveStream<P>]) {
         let started_at = Instant::now();
         let (mut total_bytes, mut bytes_per_stream) = (0, 0);
@@ -488,7 +489,7 @@ impl<P: AsRef<[u8]>> Run<P> {
         rest.get(..max_bytes).unwrap_or(rest)
     }
 
-    /// Marks up to `max_bytes` of the first chunk as hashed, and returns the actual count.
+    /// Marks up to `max_bytes` of the first chunk as hashed, and returns how many bytes that was.
     fn advance(&mut self, max_bytes: usize) -> usize {
         let remaining = self.remaining().len();
         if max_bytes < remaining {

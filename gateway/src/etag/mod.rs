@@ -36,8 +36,8 @@ pub enum EtagKind {
     /// The MD5 of the object's data.
     #[default]
     Md5,
-    /// A digest of the stripes' block checksums. Costs almost nothing, but requires clients that do
-    /// not treat the ETag as an MD5.
+    /// A digest of the stripes' block checksums. Costs almost nothing. The ETag is not an MD5, so
+    /// clients must not verify data against it.
     Fast,
 }
 
@@ -56,7 +56,8 @@ pub(crate) struct EtagOptions {
     pub(crate) needs_crc64: bool,
     /// Use a random ETag, which reveals nothing about the data.
     pub(crate) is_random: bool,
-    /// The data is encrypted, so the encoder does not see the plaintext.
+    /// The object is encrypted, so the erasure encoder's block checksums cover ciphertext and
+    /// cannot be used for these digests.
     pub(crate) is_encrypted: bool,
 }
 
@@ -90,7 +91,7 @@ impl AsRef<[u8]> for Chunk {
 
 /// Computes one object's ETag incrementally, stripe by stripe.
 pub(crate) struct EtagHasher {
-    /// Running CRC-64/NVME. `None` if it is not needed, or is computed together with the MD5.
+    /// Running CRC-64/NVME. `None` if it is not needed, or if the MD5 threads compute it.
     crc64: Option<u64>,
     fast_hasher: Option<Box<blake3::Hasher>>,
     /// `None` if no MD5 is needed.
@@ -140,8 +141,8 @@ impl EtagFactory {
         }
     }
 
-    /// Computes the digests of a fully buffered object. The result equals that of an [`EtagHasher`]
-    /// for an object that is stored in a stripe of its own.
+    /// Computes the digests of an object that is entirely in memory. An [`EtagHasher`] would give
+    /// the same result if the object were stored in a stripe of its own.
     pub(crate) fn digest_bytes(
         &self,
         bytes: &[u8],

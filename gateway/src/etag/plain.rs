@@ -3,9 +3,8 @@
 //! encryption, and a run is a batch of packages.
 //!
 //! Invariant: memory use is bounded, however slow the clients are. A request holds at most
-//! [`PENDING_RUNS_PER_STREAM`] runs plus the run being filled (1.5 MiB in all). While fewer than
-//! eight requests are being hashed, each may instead hold an equal share of [`PENDING_RUNS_TOTAL`]
-//! runs (8 MiB).
+//! [`PENDING_RUNS_PER_STREAM`] runs plus the run being filled (1.5 MiB in all). With fewer than
+//! eight requests, the limit is higher: they split [`PENDING_RUNS_TOTAL`] runs (8 MiB) equally.
 
 use super::{Chunk, HashError, PendingHash, StripeSubmitter};
 use crate::memory::buffer_pool::PooledBuffer;
@@ -13,13 +12,13 @@ use std::collections::VecDeque;
 
 /// Packages per run: about 512 KiB.
 const PACKAGES_PER_RUN: usize = 8;
-/// Maximum number of pending runs per request. A request that exceeds the limit waits until its
-/// pending runs have dropped to half the limit. Those runs keep the MD5 threads busy while more
-/// data is received. Waiting for several runs at once reduces the number of waits; each wait costs
-/// two context switches and stalls the client.
+/// Limit on a request's pending runs, unless its share of [`PENDING_RUNS_TOTAL`] is larger. A
+/// request that exceeds its limit waits until only half that many are pending; these keep the MD5
+/// threads busy while more data is received. Draining several runs per wait matters because each
+/// wait costs two context switches and stalls the client.
 const PENDING_RUNS_PER_STREAM: usize = 2;
-/// Total number of pending runs that the requests share equally while only a few objects are being
-/// hashed.
+/// Budget of pending runs that is split equally among the requests. It raises their limits only
+/// while few objects are being hashed.
 const PENDING_RUNS_TOTAL: usize = 16;
 
 /// One object's plaintext packages that await hashing.

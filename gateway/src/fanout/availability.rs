@@ -66,8 +66,8 @@ impl<'a> UnavailableDisks<'a> {
         }
     }
 
-    /// Caps the required tolerance. Otherwise a node that becomes responsive again could raise the
-    /// requirement in the middle of a write, and make that write fail.
+    /// Limits the required tolerance to `min_tolerance`. Otherwise a node that becomes responsive
+    /// again could raise the requirement in the middle of a write, and make that write fail.
     pub(super) fn cap_tolerance(mut self, min_tolerance: Tolerance) -> Self {
         self.min_tolerance_cap = self.min_tolerance_cap.min_with(min_tolerance);
         self
@@ -106,9 +106,9 @@ impl<'a> UnavailableDisks<'a> {
     /// Returns the number of node and disk losses that the stripe must survive when some disks are
     /// full.
     ///
-    /// A slow disk on a responsive node does not lower this requirement. A stripe written with low
-    /// tolerance would never regain it, because repair cannot move a shard back to its assigned
-    /// disk while that disk is full.
+    /// A slow disk on a responsive node still counts as available, so it does not lower this
+    /// requirement. Lowering it would be permanent for the stripe: repair cannot move a shard back
+    /// to its home disk while that disk is full.
     pub(super) fn min_tolerance(&self) -> Tolerance {
         let mut disk_counts = self.disks_per_node(|disk| self.is_responsive(disk));
         if disk_counts.len() < Tolerance::NODES_FOR_ANY_FLOOR {
@@ -127,7 +127,7 @@ impl<'a> UnavailableDisks<'a> {
         .min_with(self.min_tolerance_cap)
     }
 
-    /// Returns the maximum number of the stripe's shards on one disk.
+    /// Returns how many of the stripe's shards may be placed on one disk.
     pub(super) fn max_shards_per_disk(&self) -> usize {
         if self.any_full() {
             self.min_tolerance().max_shards_per_disk()

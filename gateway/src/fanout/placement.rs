@@ -1,5 +1,5 @@
 //! Prepares a fan-out: chooses the stripe's placement group, picks substitutes for unavailable
-//! disks, and reserves all staging slots at once.
+//! disks, and reserves a staging slot (a receive buffer on the node) for every shard in one step.
 
 use super::FanoutError;
 use super::availability::UnavailableDisks;
@@ -19,7 +19,7 @@ const GROUPS_TRIED_MAX: u64 = 8;
 /// Maximum number of placement groups tried in search of emptier disks, once a group with 14
 /// responsive nodes has been found.
 const GROUPS_TRIED_FOR_BALANCE_MAX: u64 = 64;
-/// Retry interval while no placement is available, for up to `PLACEMENT_TIMEOUT`.
+/// Interval between attempts to find a placement. The attempts stop after `PLACEMENT_TIMEOUT`.
 const PLACEMENT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay before choosing another placement after a node has become unavailable.
@@ -27,14 +27,15 @@ const RESERVE_RETRY_DELAY: Duration = Duration::from_millis(1);
 /// Minimum interval between node health checks while waiting for staging slots.
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The placement and staging slots needed to post all shards of a stripe at once.
+/// The placement and staging slots needed to send all shards of a stripe together.
 pub(super) struct Reservation {
     pub(super) map: Arc<ClusterMap>,
     pub(super) placement: Placement,
     /// The failure tolerance that the placement was required to have. Only enforced while a disk is
     /// full.
     pub(super) min_tolerance: Tolerance,
-    /// One staging slot per stored shard. `None` only if a node has fewer slots than shards to store.
+    /// One staging slot per shard, in shard order. An entry is `None` only if the shard's node has
+    /// fewer staging slots in total than shards to store.
     pub(super) credits: Vec<Option<Credit>>,
 }
 
@@ -79,17 +80,17 @@ pub(super) struct Placement {
 }
 
 impl Placement {
-    /// Returns each stored shard, and the disk that it is first written to.
+    /// Returns each shard of the stripe's shape, and the disk that it is first written to.
     pub(super) fn initial_locations(&self) -> impl Iterator<Item = (ShardIndex, DiskId)> + '_ {
         self.shape
             .shards()
             .map(|index| (index, self.initial_disks[index.get()]))
     }
 
-    /// Chooses a placement, preferably one whose disks are all responsive; unavailable disks get
-    /// substitutes at once. If too few disks are healthy, also uses disks that are slow or have
-    /// rejected writes. If that fails too, retries briefly. Also returns the failure tolerance that
-    /// the placement had to meet.
+    /// Chooses a placement, and returns it with the minimum failure tolerance that it had to meet.
+    /// Prefers a group whose disks are all responsive; any unavailable disk is replaced by a
+    /// substitute before the first write. If too few disks are healthy, also uses disks that are
+    /// slow or have rejected writes. If that fails too, retries briefly.
     async fn choose(
         gateway_state: &Shared,
         stripe_id: StripeId,
@@ -119,8 +120,9 @@ impl Placement {
                     seed,
                 );
                 if let Some(placement) = placement.filter(|placement| {
-                    // A stripe with fewer shards than the cluster map's shape may still fit, but a
-                    // full cluster rejects objects of every size.
+                    // A stripe with fewer shards than the cluster map's shape could still fit into
+                    // a full cluster. Check the space anyway, so that a full cluster rejects
+                    // objects of every size.
                     (shape >= map.shape() || unavailable_disks.has_enough_space())
                         && unavailable_disks
                             .meets_min_tolerance(&placement.initial_disks.map(Some), shape)
@@ -192,7 +194,8 @@ impl Placement {
             .each_ref()
             .map(|slot| slot.disk);
         let mut initial_disks = home_disks;
-        // A stripe with few shards need not be spread more evenly than the cluster's other stripes.
+        // Also move shards that crowd a node. Judge crowding by the cluster map's shape if that is
+        // wider: a stripe with few shards need not be spread more evenly than the other stripes.
         let overcrowded_shards =
             map.overcrowded_shards(&home_disks, shape.max(map.shape()), |disk| {
                 !is_unavailable(disk)
@@ -237,9 +240,9 @@ impl Placement {
         })
     }
 
-    /// Acquires a staging slot for each shard, up to each node's slot count. Returns `None` if a
-    /// node has disconnected or reduced its slot count, if a disk is slow, or if the deadline has
-    /// passed.
+    /// Acquires a staging slot for each shard. Shards beyond their node's total number of staging
+    /// slots get none. Gives up and returns `None` if a node disconnects or reduces its number of
+    /// slots, a disk becomes slow, or the deadline passes.
     async fn acquire_credits(
         &self,
         gateway_state: &Shared,
@@ -255,7 +258,8 @@ impl Placement {
                 .iter()
                 .filter(|other| **other == node)
                 .count();
-            // Usually this is the node's first shard, which needs no lookup of the slot count.
+            // A node's first shard always gets a staging slot, which skips the lookup in the usual
+            // case.
             *has_slot = earlier_shard_count == 0 || earlier_shard_count < credits.slot_count(node);
             if *has_slot {
                 requested_nodes.push(node);
@@ -391,7 +395,8 @@ mod tests {
             );
         }
         map.groups = plan(&map, 256);
-        // Both disk sizes have the same weight in the placement groups.
+        // The disks differ in capacity but have equal weights, so the placement groups alone would
+        // fill the small disks first.
         let capacity = |disk: DiskId| if disk.0 < 10 { 1000 } else { 1900 };
         let free_bytes: Vec<u64> = map.disks.keys().map(|disk| capacity(*disk)).collect();
         let max_stripe_count =

@@ -17,9 +17,9 @@ impl Fanout<'_> {
         .cap_tolerance(self.min_tolerance)
     }
 
-    /// If the shard is listed in `shards_to_retry_on_home_disk`, removes it from that list. Then
-    /// returns the shard's home disk (the disk that its placement group assigns), if that disk is
-    /// available.
+    /// If the shard is queued in `shards_to_retry_on_home_disk`, dequeues it and, if its home disk
+    /// (the disk that its placement group assigns) is available, makes that its initial disk and
+    /// returns it. Otherwise returns `None`.
     pub(super) fn take_home_disk(&mut self, index: ShardIndex) -> Option<DiskId> {
         let position = self
             .shards_to_retry_on_home_disk
@@ -101,8 +101,8 @@ impl Fanout<'_> {
             })
     }
 
-    /// Counts the write attempts for a shard. Attempts on full disks are not counted, since each
-    /// full disk is tried only once.
+    /// Counts the shard's write attempts toward the attempt limit. Attempts on full disks are
+    /// exempt; they cannot repeat, since each full disk is tried only once.
     pub(super) fn attempt_count(&self, index: ShardIndex) -> usize {
         let reject_reasons = self.shared.nodes.rejecting_disks();
         let counts_as_attempt = |disk| reject_reasons.get(&disk) != Some(&RejectReason::Full);
@@ -139,7 +139,8 @@ impl Fanout<'_> {
             .collect()
     }
 
-    /// Returns the disk on which each shard is durable, or is expected to be stored.
+    /// Returns, for each shard, the disk of its durable copy, or else of its standby copy, or else
+    /// of its latest outstanding attempt.
     fn expected_disks(&self) -> [Option<DiskId>; TOTAL_SHARDS] {
         let mut shard_disks = [None; TOTAL_SHARDS];
         for attempt in self.attempts.iter().filter(|attempt| !attempt.is_finished) {

@@ -1,5 +1,6 @@
 //! Chooses the holder (disk) from which to fetch each shard. A holder must be listed in the cluster
-//! map, be connected, and not have already failed to supply a good copy.
+//! map, be connected, and not have already failed to supply a good copy. A holder is "ready" if it
+//! also responds promptly.
 //!
 //! A node that is busy or has just disconnected still has its shards. If the stripe cannot be read
 //! without those shards, the fetches are retried briefly before the read fails. If a node is
@@ -48,7 +49,7 @@ pub(super) struct RetryState {
 
 impl Gather {
     /// Updates each shard's flags: `is_failed` if it has no usable holder, and `is_late` if its
-    /// holder is not ready.
+    /// holder is slow or marked as lost.
     pub(super) fn refresh_holders(&mut self) {
         for index in self.row.shards() {
             let holder = self.next_holder(index);
@@ -58,7 +59,8 @@ impl Gather {
         }
     }
 
-    /// Returns the next disk to fetch a shard from, and whether that disk is ready.
+    /// Returns the next disk to fetch a shard from, and whether that disk is ready (neither slow
+    /// nor marked as lost).
     pub(super) fn next_holder(&self, index: ShardIndex) -> Option<(DiskId, bool)> {
         if self.excluded_parity_shards.contains(&index) {
             return None;
@@ -106,8 +108,8 @@ impl Gather {
             .any(|failed_holder| (failed_holder.index, failed_holder.disk) == (index, disk))
     }
 
-    /// Returns whether repair is moving this shard to its home disk: the move is either pending, or
-    /// may have finished since the row was read. A missing copy is expected in that case.
+    /// Returns whether repair may have moved this shard to its home disk since the row was read, or
+    /// is about to. A missing copy is then no sign of damage.
     fn is_moving(&self, index: ShardIndex) -> bool {
         self.row.override_for(index).is_some()
             || self
@@ -137,8 +139,8 @@ impl Gather {
             })
     }
 
-    /// Prepares a retry by re-evaluating the holders. Returns false if the retry timeout has
-    /// passed, or too few shards can become available.
+    /// Backs off (or, on the first retry, refreshes the map), then re-evaluates the holders.
+    /// Returns false if the retry timeout has passed, or too few shards can become available.
     pub(super) async fn retry_holders(&mut self) -> bool {
         let retry_deadline = (Instant::now() + RETRY_TIMEOUT.scaled()).min(self.deadline());
         let retry_deadline = *self.retry.deadline.get_or_insert(retry_deadline);
@@ -176,8 +178,8 @@ impl Gather {
     }
 
     /// Makes busy and disconnected holders eligible again, since they may have recovered. Also
-    /// called while only late shards are outstanding, because those may never arrive over an
-    /// unresponsive link.
+    /// called while only late shards are outstanding, because their connections may be dead and
+    /// their responses may never arrive.
     pub(super) fn recheck_connections(&mut self) {
         self.health_view = self.shared.nodes.view_for_reading();
         self.failed_holders.retain(FailedHolder::is_permanent);

@@ -1,8 +1,9 @@
-//! Gathers short ranges of many stripes, with one request per node unless that exceeds a limit.
-//! Ranges in the same or in adjacent blocks share a disk read.
+//! Reads short ranges of many stripes together. Sends one request per node, or more if the
+//! protocol's size limits require it. Ranges in the same or in adjacent blocks share a disk read.
 //!
-//! This is only a fast path. It asks each shard's first holder once. A range that it does not
-//! return is read by a [`Gather`](super::Gather), which also reports damage.
+//! This is only a fast path: each shard is requested once, from its preferred disk. The caller
+//! reads any range that is not returned with a [`Gather`](super::Gather), which also reports
+//! damage.
 
 use super::are_blocks_intact;
 use super::plan::needed_ranges;
@@ -22,9 +23,10 @@ use tenfour_types::shard_service::{
 use tenfour_types::{NodeId, StripeRow};
 use tokio::time::timeout;
 
-/// Ranges are merged only up to this length, so that they stay in the node's lane for short reads.
+/// Maximum length of a merged range, so that the node still schedules it as a short read.
 const MERGED_BYTES_MAX: usize = 256 << 10;
-/// Upper bounds on the encoded size of a block checksum, and of the rest of a result or a response.
+/// Upper bounds, in bytes, for estimating the size of an encoded response: of one block checksum,
+/// and (`FRAMING_BYTES_MAX`) of the other fields of one range's result or of the response itself.
 const CHECKSUM_BYTES_MAX: usize = 10;
 const FRAMING_BYTES_MAX: usize = 16;
 /// Responses are awaited for at most this many hedge delays.
@@ -41,13 +43,13 @@ struct Fetch<'a> {
 
 /// The part of a requested range that lies in one shard.
 struct Chunk {
-    /// Index of the requested range, and of this chunk among the range's chunks.
+    /// `(index of the requested range, index of this chunk within that range)`.
     position: (usize, usize),
     payload_range: Range<usize>,
 }
 
-/// Returns the verified data of each range of a stripe's data, or `None` if it did not arrive.
-/// Waits for memory, so the caller must hold none.
+/// Returns the verified data of each requested range, or `None` for a range that this fast path
+/// could not read. Waits for pool memory, so the caller must hold none.
 pub(crate) async fn gather_many(
     shared: &Shared,
     flow: Flow,
@@ -101,8 +103,9 @@ pub(crate) async fn gather_many(
     chunks.into_iter().map(complete_range).collect()
 }
 
-/// Waits for `count` responses, but not for nodes that lag a hedge delay behind all others. If none
-/// has responded, the nodes are probably all busy, and a request for every range would add to that.
+/// Waits for `count` responses. Once some have arrived, gives up on the rest if a hedge delay
+/// passes without another. While none has arrived, keeps waiting, up to `HEDGE_DELAYS_MAX`: the
+/// nodes are probably all busy, and falling back to one request per range would add to their load.
 async fn collect_responses(
     shared: &Shared,
     inbox: &Inbox<FetchManyResponse>,
@@ -124,8 +127,8 @@ async fn collect_responses(
     responses
 }
 
-/// Returns a fetch for each chunk of the ranges whose disks are all ready, and each range's number of
-/// chunks.
+/// Returns one fetch per chunk, and the number of chunks of each range. A range is skipped, with a
+/// count of 0, unless all its disks are ready.
 fn plan_fetches<'a>(
     shared: &Shared,
     ranges: &'a [(Arc<StripeRow>, Range<usize>)],
@@ -207,7 +210,7 @@ fn split_into_requests<'a, 'row>(mut fetches: &'a [Fetch<'row>]) -> Vec<&'a [Fet
     requests
 }
 
-/// Returns `None` if the node is not connected or is busy.
+/// Sends one request for `fetches`. Returns `None` if the node is not connected or is busy.
 fn send_request(
     shared: &Shared,
     fetches: &[Fetch<'_>],

@@ -27,7 +27,8 @@ pub(super) struct ShardState {
     pub(super) in_flight_range: Option<Range<usize>>,
     /// The shard is missing or damaged, or has no reachable holder.
     pub(super) is_failed: bool,
-    /// The shard is overdue: it is used if it arrives, but not waited for.
+    /// The shard is overdue, or its holder is known to be slow. It is used if it arrives, but is
+    /// waited for only if too few other shards remain.
     pub(super) is_late: bool,
     /// The stripe has fewer than ten data shards and does not store this one, which counts as all
     /// zeros.
@@ -72,7 +73,7 @@ impl ShardState {
 pub(super) enum FetchPlan {
     /// Fetch these blocks. Empty if all useful blocks are already received or in flight.
     Fetch(Vec<(ShardIndex, Range<usize>)>),
-    /// Fewer than ten shards are available.
+    /// Too few shards are available to return or reconstruct the needed blocks.
     Impossible,
 }
 
@@ -118,8 +119,8 @@ pub(super) fn has_enough_shards(
     }
 }
 
-/// Returns the block range to reconstruct and the shards that lack it, or `None` if no needed shard
-/// is missing.
+/// Returns the needed shards that have not been received, and one byte range that covers the blocks
+/// needed from all of them. Returns `None` if every needed shard has been received.
 pub(super) fn blocks_to_rebuild(
     shard_ranges: &[ShardRange],
     shards: &[ShardState; TOTAL_SHARDS],
@@ -461,8 +462,8 @@ mod tests {
             prop_assert!(has_enough_shards(&needed_shard_ranges, &shards));
         }
 
-        /// If up to four shards turn out to be lost mid-gather, in any order, some fetch is always
-        /// in flight until enough shards have arrived.
+        /// If up to four shards turn out to be lost during the read, in any order, the read never
+        /// stalls: a fetch is in flight until enough shards have arrived.
         #[test]
         fn gather_completes_if_any_four_shards_are_lost_midway(
             needed_shard_ranges in any_shard_ranges(),

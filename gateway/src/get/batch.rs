@@ -1,6 +1,7 @@
 //! **The GET protocol for a batch.** The steps are those of [`super`], but one query per metadata
-//! group looks up all its keys, and one message per node fetches all its ranges. Whatever that does
-//! not yield is left to the ordinary read, which retries, hedges and reconstructs.
+//! group looks up all its keys, and one message per node fetches all its ranges. Any object that
+//! this fails to look up or fetch is left to the ordinary read path, which retries, hedges and
+//! reconstructs.
 
 use super::ObjectReader;
 use super::buffer::ReadStep;
@@ -23,9 +24,11 @@ use tenfour_types::level::BATCHED_READS_LEVEL;
 use tenfour_types::{MetaGroupId, ObjectKey};
 use tokio::time::Instant;
 
-/// A batch locates only this many bytes of each object. A reader looks up the rest as it needs it.
+/// A batch looks up the stripe locations of only this many bytes of each object. The object's
+/// reader looks up the rest as it needs it.
 const LOCATED_BYTES_MAX: u64 = 16 << 20;
-/// Longer reads gain nothing from sharing a message.
+/// Maximum length of a read that is fetched as part of a batch. Longer reads gain nothing from
+/// sharing a message.
 const BATCHED_READ_BYTES_MAX: u64 = 1 << 20;
 /// Number of ordinary reads that a batch runs at the same time.
 const SINGLE_READS_MAX: usize = 32;
@@ -44,7 +47,8 @@ impl Gateway {
         let bucket = self.authorize(authorizer).await?.bucket.id;
         let routing_config = metadata.config();
         let mut reads_by_group: BTreeMap<MetaGroupId, (Vec<usize>, Vec<_>)> = BTreeMap::new();
-        // Keys in order are faster to look up: neighbours share index blocks, and often a stripe.
+        // Sorted keys are faster to look up: neighbours share blocks of the metadata store, and
+        // often a stripe.
         let mut sorted_reads: Vec<_> = reads.iter().enumerate().collect();
         sorted_reads.sort_unstable_by_key(|&(_, &(key, _))| key);
         for (position, &(key, range)) in sorted_reads {
@@ -89,7 +93,8 @@ impl Gateway {
             let (response, ticket) = match result {
                 Ok(response_and_ticket) => response_and_ticket,
                 Err(error @ MetadataError::Unavailable(_)) => {
-                    // Single lookups would only wait for the same group again.
+                    // Fail these reads now: looking them up one by one would only wait for the same
+                    // group again.
                     for position in positions {
                         let error = ReadError::Metadata(error.to_string());
                         lookup.objects[position] = Some(Err(error));
@@ -103,7 +108,8 @@ impl Gateway {
             };
             for (position, view) in positions.into_iter().zip(views) {
                 let (key, range) = reads[position];
-                // A split may have moved the key since it was assigned to this query.
+                // A split of the metadata group may have moved the key to another group since the
+                // query was built.
                 if !may_have_split || metadata.group_of(bucket, key) == group {
                     let (read, found) = ((key, None, range), (view, ticket.clone()));
                     let result = self.open_view(authorizer, &authorization, read, found);
@@ -188,7 +194,8 @@ impl ObjectReader {
         self.position == self.delivered_offset && self.position < self.end
     }
 
-    /// Returns the step that reads all data, if the read is short and lies within one stripe.
+    /// Returns the one step that reads all the data, and its segment, if the read is short and lies
+    /// within one stripe.
     fn only_step(&self) -> Option<(Segment, ReadStep)> {
         let segment = self.segments.front().filter(|segment| {
             self.end - self.position <= BATCHED_READ_BYTES_MAX

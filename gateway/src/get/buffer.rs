@@ -16,7 +16,7 @@ pub(super) struct ReadBuffer {
     pub(super) ready_chunks: VecDeque<Bytes>,
     /// Used instead of `ready_chunks` for encrypted objects.
     pub(super) packages: VecDeque<EncryptedPackages>,
-    /// The reads of the data that follows, in order.
+    /// The reads in progress for the data after the buffered chunks or packages, in object order.
     pub(super) prefetches: VecDeque<Prefetch>,
 }
 
@@ -71,7 +71,7 @@ pub(super) struct ReadStep {
     pub(super) packages: Option<PackageRange>,
 }
 
-/// A read from the nodes that is in progress.
+/// An in-progress read from the nodes.
 pub(super) struct Prefetch {
     pub(super) gather: SharedRead,
     pub(super) step: ReadStep,

@@ -1,8 +1,9 @@
-//! The data path of a direct read: divides a read into chunks, finds each chunk's node, and asks
-//! that node to deliver the chunk to the client. See `tenfour_ops::direct`.
+//! The data path of a direct read, in which nodes write the data straight into the client's memory.
+//! Divides the read into chunks, finds each chunk's node, and asks that node to deliver (write) the
+//! chunk to the client. See `tenfour_ops::direct`.
 //!
-//! A failed delivery is never retried. The front end reads that chunk through the gateway, whose
-//! ordinary read path tries the other holders, reconstructs, and reports damage.
+//! A failed delivery is never retried. The front end reads that chunk through the gateway instead,
+//! whose ordinary read path tries the other holders, reconstructs, and reports damage.
 
 use super::ObjectReader;
 use super::buffer::ReadBuffer;
@@ -33,11 +34,12 @@ use tenfour_types::shard_service::{ShardRef, ToNode};
 use tenfour_types::{Scaled, ShardIndex};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
-/// Added to a node's lease to write to a DC target, for clocks that run at different rates and for
-/// packets that are still in the network.
+/// A node may write to a DC (RDMA Dynamically Connected) target only for a limited time, its lease.
+/// The gateway waits this much longer, to allow for clock drift and for packets still in the
+/// network.
 const LEASE_MARGIN: Duration = Duration::from_secs(1);
 
-/// The state of a reader whose data nodes deliver.
+/// The state of a reader whose data is written to the client directly by the nodes.
 #[derive(Clone, Copy)]
 pub(super) struct DirectRead {
     route: ClientRoute,
@@ -46,8 +48,9 @@ pub(super) struct DirectRead {
 }
 
 impl ObjectReader {
-    /// Switches to a direct read, if the data is plaintext, long enough and not cached, and nodes
-    /// can deliver the first stripe.
+    /// Switches to a direct read if the object is unencrypted, the range is long enough and not
+    /// cached, and a node can deliver at least part of the first stripe. Returns whether it
+    /// switched.
     pub(super) async fn try_start_direct(&mut self, route: ClientRoute) -> bool {
         let shared = self.gateway.shared.clone();
         let is_eligible = shared.direct_reads.is_enabled()
@@ -61,7 +64,7 @@ impl ObjectReader {
             route,
             start: self.position,
         };
-        // The ordinary path reports any error.
+        // On an error, fall back to the ordinary read path, which will report it.
         let Ok(stripe) = self.plan_stripe(direct_read).await else {
             return false;
         };
@@ -75,9 +78,9 @@ impl ObjectReader {
         true
     }
 
-    /// Returns whether the cache holds the first and the last page that the read needs from its
-    /// first stripe. A cached first page alone, such as a file's header, says little about the
-    /// rest, and is dropped from the buffer.
+    /// Returns whether the cache holds both the first and the last page that the read needs from
+    /// its first stripe. If it holds only the first, such as a file's header, the rest is probably
+    /// not cached; that page is then dropped from the buffer, and the reader rewound.
     async fn is_served_from_cache(&mut self) -> bool {
         if self.position == self.delivered_offset {
             return false;
@@ -211,7 +214,7 @@ struct PlannedStripe {
     version_pin: VersionPin,
     segment: Segment,
     chunks: Vec<Chunk>,
-    /// One entry for each chunk.
+    /// The source of each chunk, or `None` if the gateway must send that chunk itself.
     sources: Vec<Option<ChunkSource>>,
 }
 
@@ -330,8 +333,8 @@ impl BodyStream for FallbackReader {
 }
 
 /// Sends the requests, and returns the indexes and digests of the delivered chunks. Gives up on the
-/// rest once no node has responded for `hedge_delay`. A fixed deadline would mistake a busy client
-/// port for late nodes.
+/// rest once no node has responded for `hedge_delay`. With a fixed deadline, the nodes would seem
+/// late whenever the client's network port is saturated.
 async fn deliver_until_stalled(
     requests: Vec<DeliveryRequest<'_>>,
     hedge_delay: Duration,
@@ -361,9 +364,10 @@ async fn deliver_until_stalled(
     delivered_chunks
 }
 
-/// Has a node read a chunk, and lets it write only if it was ready in time. A slow disk therefore
-/// cannot cause a late write. If the write then fails or is not reported, waits until none of its
-/// packets can still arrive.
+/// Delivers a chunk to a DC target. The node first reads the chunk from disk, and is told to write
+/// it to the client only if it reported ready within `hedge_delay`. A slow disk therefore cannot
+/// cause a late write. If the write then fails or gets no response, waits until none of its packets
+/// can still arrive.
 async fn deliver_in_two_phases(
     request: DeliveryRequest<'_>,
     hedge_delay: Duration,

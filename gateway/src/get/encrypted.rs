@@ -15,8 +15,8 @@ use tenfour_encryption::{
 use tenfour_ops::transfer::ReadError;
 use tenfour_types::Extent;
 
-/// Limits `requested_range`, a range within an extent, to about `max_bytes`. Returns the limited
-/// range and the packages that cover it.
+/// Shortens `requested_range`, a plaintext range within an extent, to `max_bytes`, rounded up to
+/// the end of a package. Returns the shortened range and the packages that cover it.
 pub(super) fn limit_to_packages(
     requested_range: Range<usize>,
     max_bytes: usize,
@@ -39,7 +39,7 @@ pub(super) enum KeyState {
     Unencrypted,
     /// Encrypted, and no key has been provided.
     Locked,
-    /// Encrypted with this key.
+    /// Encrypted, and the key has been provided.
     Unlocked(DataKey),
 }
 

@@ -1,5 +1,6 @@
-//! Pins a replaced version in its metadata group. Unlike a read ticket, such a pin delays the
-//! garbage collection of no other data, but it costs two commits.
+//! Protects an overwritten or deleted version from garbage collection, with a pin stored in its
+//! metadata group. A read ticket would also delay the collection of unrelated data; a pin does not,
+//! but it costs two commits.
 
 use super::version::ObjectVersion;
 use crate::gateway::Gateway;
@@ -18,8 +19,8 @@ pub(super) struct MetadataPin {
 }
 
 impl MetadataPin {
-    /// The caller must hold a read ticket for the version. Returns `None` if the cluster's level
-    /// is too low for pins, or the version's data was already released.
+    /// The caller must hold a read ticket for the version. Returns `None` if the cluster's feature
+    /// level is too low for pins, or the version's data was already freed.
     pub(super) async fn acquire(gateway: &Gateway, object: &ObjectVersion) -> Option<Self> {
         let (pin_sender, pin_receiver) = oneshot::channel();
         // A separate task, so that a pin is removed even if the caller is cancelled during the

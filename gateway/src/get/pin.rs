@@ -4,9 +4,10 @@
 //! A read ticket prevents the garbage collection of all data that the ticket's metadata group has
 //! replaced or deleted since the ticket was taken. A client may read for hours, so one ticket could
 //! keep a lot of garbage from being collected. The ticket is therefore periodically exchanged for a
-//! new one, which is safe as long as the version is still current. Once the version is replaced,
-//! a GET keeps its last ticket for a limited time. An object handle exchanges it for a
-//! [`MetadataPin`], which protects only that version.
+//! new one (renewed), which is safe as long as the version is still current. Once the version is
+//! replaced, a GET keeps its last ticket for a limited time. An object handle, which keeps a
+//! version open for many reads, instead exchanges the ticket for a [`MetadataPin`] that protects
+//! only that version.
 //!
 //! A new ticket protects only the data's current location, but repacking and restriping can move
 //! the data of a current version. Each renewal therefore starts a new *generation*, and readers
@@ -25,7 +26,8 @@ use tokio::time::sleep;
 
 /// Keeps a version readable for one reader, until dropped.
 pub(super) struct VersionPin {
-    /// The initial ticket, held here until the first bytes are delivered.
+    /// The ticket from the initial lookup. When the first bytes are delivered, it moves to
+    /// `renewal` or is released.
     ticket: Option<ReadTicket>,
     renewal: Option<Arc<Renewal>>,
     initial_generation: u64,
@@ -34,7 +36,7 @@ pub(super) struct VersionPin {
     last_retry_offset: Option<u64>,
 }
 
-/// Holds and renews a ticket until dropped.
+/// A background task that holds a read ticket and keeps renewing it, until this value is dropped.
 pub(super) struct Renewal {
     task: JoinHandle<()>,
     location: Arc<Mutex<PinnedLocation>>,
@@ -44,7 +46,8 @@ pub(super) struct Renewal {
 #[derive(Default)]
 struct PinnedLocation {
     generation: u64,
-    /// For a handle, the segments that were looked up in this generation, by object offset.
+    /// For an object handle, the segments that were looked up in this generation, by object offset.
+    /// `None` for a plain GET, which is how the two are told apart.
     segments: Option<BTreeMap<u64, Segment>>,
 }
 
@@ -69,7 +72,7 @@ impl VersionPin {
         }
     }
 
-    /// Creates the pin for a read through a handle.
+    /// Creates the pin for one read through an object handle, sharing the handle's `renewal`.
     pub(super) fn sharing(renewal: &Arc<Renewal>) -> Self {
         let generation = renewal.location.lock().generation;
         Self {
@@ -141,8 +144,9 @@ impl VersionPin {
         std::mem::replace(&mut self.seen_generation, generation) != generation
     }
 
-    /// Whether to retry a failed fetch at `offset` after a new lookup. Returns true at most once in
-    /// a row per offset, and only if the ticket was renewed during the read.
+    /// Whether a failed fetch at `offset` should be retried after a new lookup, because the data
+    /// may have moved. True only if the ticket was renewed during the read, and never twice in a
+    /// row for the same offset.
     pub(super) fn take_retry(&mut self, offset: u64) -> bool {
         self.generation() != self.initial_generation
             && self.last_retry_offset.replace(offset) != Some(offset)
@@ -241,7 +245,8 @@ async fn renew_while_current(
         }
     }
     if is_handle && let Some(_pin) = MetadataPin::acquire(&gateway, &object).await {
-        // The data may have moved between the last renewal and the version's replacement.
+        // Look the segments up again: the data may have moved between the last renewal and the
+        // version's replacement.
         start_generation(&Box::pin(first_segments(&gateway, &object)).await);
         drop(ticket);
         return std::future::pending().await;
@@ -254,8 +259,8 @@ async fn renew_while_current(
     drop(ticket);
 }
 
-/// Takes a new ticket, and returns it with the first segments of `range`. Returns `None` if the
-/// version has already been replaced or deleted.
+/// Takes a new ticket, and returns it with the first page of the segments in `range`. Returns
+/// `None` if the version has already been replaced or deleted.
 async fn renew_ticket(
     gateway: &Gateway,
     object: &ObjectVersion,
@@ -275,8 +280,8 @@ async fn renew_ticket(
     })
 }
 
-/// Looks up the first segments of a pinned version. Returns none on failure, in which case readers
-/// look them up.
+/// Looks up the first page of a pinned version's segments. Returns an empty list on failure;
+/// readers then look them up themselves.
 async fn first_segments(gateway: &Gateway, object: &ObjectVersion) -> Vec<Segment> {
     let query = object.segments_query((0, u64::MAX));
     let result = gateway.metadata().query(object.group, query).await;

@@ -1,4 +1,5 @@
-//! Creates readers for any range of the pinned object version that an open handle refers to.
+//! The state behind an open object handle: keeps one version pinned, and creates readers for any
+//! range of it.
 
 use super::ObjectReader;
 use super::buffer::ReadBuffer;

@@ -4,8 +4,8 @@ use tenfour_metadata_client::api::ObjectView;
 use tenfour_ops::transfer::{ReadError, ReadRange};
 use tenfour_types::Body;
 
-/// Returns the range to look up in the metadata before the object's size is known. The result
-/// always covers the requested bytes.
+/// Returns the byte range whose segments to look up, before the object's size is known. It always
+/// covers the requested bytes. `None` for a HEAD, which needs no segments.
 pub(super) fn lookup_range(requested_range: ReadRange) -> Option<(u64, u64)> {
     match requested_range {
         ReadRange::Head => None,
@@ -29,7 +29,8 @@ pub(super) fn resolve_range(
     }
 }
 
-/// Returns the byte range of a part. An object that was not uploaded in parts has exactly one part.
+/// Returns the byte range of a part. For a multipart object, `view` must come from a lookup of that
+/// part, so that it lists only that part and its segments. Any other object has exactly one part.
 fn part_range(view: &ObjectView, part_number: u32) -> Option<(u64, u64)> {
     let size = view.manifest.size;
     match &view.manifest.body {

@@ -11,7 +11,7 @@ pub(super) struct ObjectVersion {
     bucket: BucketId,
     pub(super) key: ObjectKey,
     pub(super) version_command_id: CommandId,
-    /// Set only in versioned buckets.
+    /// The S3 version id. Set only in versioned buckets.
     version_id: Option<VersionId>,
 }
 
@@ -43,7 +43,8 @@ impl ObjectVersion {
         IndexQuery::Version {
             bucket,
             key,
-            // If versioning is enabled during the read, the object lives on as the null version.
+            // For an unversioned bucket, ask for the null version: that is what the object becomes
+            // if versioning is enabled during the read.
             version: Some(self.version_id.map_or(VersionRef::Null, VersionRef::Id)),
             range,
             part: None,

@@ -12,7 +12,7 @@ use tenfour_types::{LeaseId, MetaGroupId, Scaled};
 /// ten seconds.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// Ends the name of a gateway that runs inside an operator's command. Such a gateway runs no
+/// Suffix of the name of a gateway that is embedded in a CLI command. Such a gateway runs no
 /// background jobs, so none are assigned to it.
 pub const COMMAND_GATEWAY_SUFFIX: &str = "/command";
 

@@ -4,8 +4,8 @@
 //!
 //! A crash before the catalogue (the list of a backup's snapshots) is written leaves a backup that
 //! cannot be restored. That backup's shards are removed once a later backup completes. Memory use
-//! is one chunk and one stripe, regardless of the size of the metadata. The snapshots' content is
-//! opaque to this module.
+//! is one chunk and one stripe, regardless of the size of the metadata. This module does not
+//! interpret the snapshots' content.
 
 mod full;
 mod hold;
@@ -69,7 +69,8 @@ impl Gateway {
     /// Takes a metadata backup now. On success, the backup is restorable and contains everything
     /// that was acknowledged before the call.
     pub async fn back_up_metadata(&self) -> Result<BackupInfo, BackupError> {
-        // Unlimited retention: expiring old backups is left to the schedulers.
+        // Pass an unlimited retention, so that a manual backup expires no old ones. That is left to
+        // the backup scheduler.
         let series = Series::read(self, Duration::MAX).await?;
         if let Some(backup) = self.back_up_incremental(&series).await? {
             return Ok(backup);
@@ -103,8 +104,8 @@ impl Gateway {
     }
 
     /// Takes an incremental backup of the changes since the newest backup. Returns `None` if a full
-    /// backup is needed, because the newest backup cannot serve as a base or no replica still has
-    /// the changes.
+    /// backup is needed instead: the newest backup cannot serve as a base, or every metadata
+    /// replica has trimmed those changes from its change log.
     async fn back_up_incremental(
         &self,
         series: &Series,
@@ -170,8 +171,9 @@ impl Gateway {
                 )
                 .await;
         }
-        // Read the lost disks before taking the snapshot. A disk that is lost later may hold chunks
-        // of this backup, so it must count as a new loss.
+        // Read the list of lost disks before taking the snapshot. A disk that is lost later may
+        // hold chunks of this backup, so it must be absent from the list, which makes the scheduler
+        // take another full backup.
         let lost_disks = load_lost_disks(self).await?;
         let backup_number = self
             .start_backup(ClusterCommand::StartFullBackup {
@@ -199,9 +201,9 @@ impl Gateway {
         .await
     }
 
-    /// Stores a backup whose number has just been allocated. Object data that is overwritten after
-    /// the backup starts is retained (see `hold.rs`). If this gateway crashes, that data is kept
-    /// until a later backup completes.
+    /// Stores a backup whose number has just been allocated. The caller has acquired the backup
+    /// hold (see `hold.rs`), so object data that is overwritten from now on is retained. If this
+    /// gateway crashes, that data is kept until a later backup completes.
     async fn store_backup(
         &self,
         pending_backup: PendingBackup,
@@ -308,7 +310,7 @@ struct PendingBackup {
     retention: Duration,
 }
 
-/// Returns the log position that a backup covers in each metadata group other than group 0.
+/// Returns the Raft log index up to which a backup covers each metadata group other than group 0.
 fn backup_positions(backup: &BackupInfo) -> LogPositions {
     backup
         .applied
@@ -323,7 +325,7 @@ struct BackupWriter<'a> {
     gateway: &'a Gateway,
     sealer: Arc<Sealer>,
     number: u64,
-    /// The shape of all chunks.
+    /// The stripe shape (number of data shards) used for every chunk.
     shape: Shape,
     next_chunk: u64,
     max_bytes_per_second: Option<u64>,

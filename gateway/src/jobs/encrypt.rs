@@ -52,7 +52,8 @@ pub struct EncryptionProgress {
     pub skipped_versions: u64,
     /// Versions that are still plaintext because of an error.
     pub failed_versions: u64,
-    /// All versions of all keys up to this one have been processed without error.
+    /// Where an interrupted run can resume: all versions of all keys up to and including this one
+    /// have been processed without error.
     pub resume_after: Option<String>,
 }
 
@@ -178,7 +179,8 @@ impl Gateway {
         if object_metadata.attributes.encryption.is_some() {
             return Ok(false);
         }
-        // The rows of all new stripes must fit into one Raft entry.
+        // The commit carries the metadata rows of all new stripes, and must fit into one Raft
+        // entry.
         if object_metadata.manifest.size > PUT_BYTES_MAX {
             return Err(OpError::Invalid(
                 "objects of more than 5 GiB cannot be encrypted in place".to_owned(),
@@ -252,8 +254,8 @@ impl Gateway {
                 )
                 .await;
             let (summary, part_data) = outcome.map_err(|error| relay.root_cause(error))?;
-            // Verify the checksums now. The commit releases the plaintext, after which the
-            // encrypted data is the only copy.
+            // Verify the checksums before committing: the commit frees the plaintext, after which
+            // the encrypted data is the only copy.
             if summary.checksums != checksums {
                 return Err(OpError::ChecksumMismatch("checksum"));
             }

@@ -1,4 +1,4 @@
-//! Runs the background copy of each import on one live gateway.
+//! Runs each bucket import's background copy job on one live gateway.
 
 use crate::gateway::Gateway;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,7 +11,7 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
 const ASSIGNMENT_INTERVAL: Duration = Duration::from_secs(2);
-/// Pause after an outage of the source or of this cluster.
+/// Delay before an import is retried after an outage of its source store or of this cluster.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// A background task, which stops when this is dropped.
@@ -62,8 +62,9 @@ impl Gateway {
         }
     }
 
-    /// Removes the tombstones of the `known_buckets` that have been deleted, and updates the set.
-    /// Bucket ids are not reused, so tombstones that a failure leaves behind only take up space.
+    /// `known_buckets` holds the buckets that had import tombstones at the last call. Removes the
+    /// tombstones of those that have since been deleted, and updates the set. Errors are only
+    /// logged: bucket ids are not reused, so leftover tombstones only take up space.
     fn clear_deleted_buckets(&self, known_buckets: &mut BTreeSet<BucketId>) {
         let config = self.metadata().config();
         let buckets = config.buckets_with_document(TOMBSTONES_DOCUMENT);
@@ -79,7 +80,8 @@ impl Gateway {
         }
     }
 
-    /// Runs the job whenever it is assigned to this gateway, until this gateway has seen it done.
+    /// Runs the import's copy job whenever it is assigned to this gateway, and stops it while it is
+    /// not. Returns when a run on this gateway reports that the job is complete.
     async fn run_import(self, import: Import) {
         loop {
             self.wait_for_assignment(import.bucket.id, true).await;
@@ -94,8 +96,9 @@ impl Gateway {
         }
     }
 
-    /// An import is assigned to the gateway of one metadata group, chosen by the bucket's id. That
-    /// spreads imports over the gateways.
+    /// Waits until the import is assigned to this gateway or, if `is_assigned` is false, until it
+    /// is not. The bucket's id selects a metadata group, and the import goes to that group's
+    /// gateway. That spreads imports over the gateways.
     async fn wait_for_assignment(&self, bucket: BucketId, is_assigned: bool) {
         loop {
             let groups = self.metadata().index_groups();

@@ -29,11 +29,12 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-/// Number of polls per lifecycle day. `POLL_INTERVAL_RANGE` bounds the resulting interval.
+/// Number of times per lifecycle day (24 hours, except in tests) to check whether a scan is due.
+/// `POLL_INTERVAL_RANGE` bounds the resulting interval.
 const POLLS_PER_DAY: u32 = 50;
 const POLL_INTERVAL_RANGE: (Duration, Duration) =
     (Duration::from_millis(100), Duration::from_secs(60));
-/// Any gateway may take over a scan that has made no progress for this fraction (1/N) of a day,
+/// Any gateway may take over a scan that has made no progress for a day divided by this number,
 /// clamped to `TAKEOVER_TIMEOUT_RANGE`. Takeover is needed because the assigned gateway may not run
 /// lifecycle scans at all.
 const TAKEOVER_DAY_DIVISOR: u32 = 24;
@@ -141,8 +142,8 @@ impl LifecycleScanner {
             return Ok(());
         };
         let now_ms = self.cluster_time(group).await?;
-        // If the local clock has passed midnight but cluster time has not, refresh cluster time.
-        // The new value is used at the next poll; the local clock itself never expires anything.
+        // If the local clock has passed midnight but cluster time has not, refresh cluster time for
+        // the next poll. The local clock only triggers this refresh; it never decides what expires.
         if now_ms < midnight_before(tenfour_ops::now_ms(), self.day_length) {
             self.gateway.metadata().refresh_time().await;
         }

@@ -1,6 +1,6 @@
-//! Repacks small objects into full stripes. There are two kinds of candidates. The first are
-//! objects that were written in a stripe of their own, and are therefore spread over many nodes.
-//! The second are objects that keep a mostly deleted stripe from being freed.
+//! Repacks small objects into full stripes. There are two kinds of candidates: objects that were
+//! written in a stripe of their own and are therefore spread over many nodes, and objects that keep
+//! a mostly deleted stripe from being freed.
 //!
 //! Once a day, the gateway assigned to a metadata group slowly scans the group for candidates.
 //! Candidates of similar size are batched until a batch fills a stripe; leftover candidates wait
@@ -37,7 +37,7 @@ use thiserror::Error;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-/// The first scan starts this fraction (1/N) of a day after the gateway has started.
+/// The delay between the gateway's start and the first scan is a day divided by this number.
 const START_DELAY_DAY_DIVISOR: u32 = 24;
 /// Rows scanned per query.
 const ROWS_PER_PAGE: u32 = 1000;
@@ -47,9 +47,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of concurrent object reads.
 const CONCURRENT_READS_MAX: usize = 16;
 
-/// Repacking requires more than this fraction (1/N) of the total capacity to be free. A disk with
-/// less free space than that accepts no shards that could be placed elsewhere (see
-/// `node/src/repair/spread.rs`).
+/// Repacking runs only while more than 1/N of the total capacity is free. The same fraction applies
+/// to single disks in `node/src/repair/spread.rs`: below it, a disk accepts no shards that could be
+/// placed elsewhere.
 const MIN_FREE_DIVISOR: u64 = 16;
 
 /// Repacks small objects until dropped.
@@ -117,8 +117,9 @@ impl Gateway {
     }
 
     /// Whether this gateway may move the group's objects to other stripes. The group must be
-    /// assigned to this gateway. Moving is also not allowed if only manual backups exist, because
-    /// an old backup must still find the data of unchanged objects.
+    /// assigned to this gateway. Moving is also not allowed if a backup exists but automatic
+    /// backups are disabled: that backup may never be superseded, and would point to the old, freed
+    /// locations even for unchanged objects.
     pub(super) async fn may_rewrite(
         &self,
         group: MetaGroupId,
@@ -173,7 +174,8 @@ impl Gateway {
                 after: next_marker,
             } = page;
             for object in candidates {
-                // Batch by size class, so that no object is too large for its stripe.
+                // Batch objects of similar size (the same power of two), so that no object is too
+                // large for the batch's stripe.
                 let batch = batches
                     .entry(object.extent.bytes.next_power_of_two())
                     .or_default();
@@ -277,7 +279,8 @@ impl Gateway {
         if !unfilled_bytes.is_empty() {
             return Err(RepackError::Changed);
         }
-        // Do not persist data that was corrupted in memory after it was verified.
+        // Check the object's checksum, so that data corrupted in memory since the read verified it
+        // is not written to the new stripe.
         let checksum = opened_object
             .manifest
             .checksums

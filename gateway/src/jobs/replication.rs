@@ -7,7 +7,7 @@ use tenfour_remote::replication::{self, Host, TaskGuard};
 use tenfour_types::{LeaseId, MetaGroupId};
 
 impl Gateway {
-    /// Replicates buckets until the result is dropped.
+    /// Starts bucket replication, which runs until the returned guard is dropped.
     pub fn start_replication(&self) -> TaskGuard {
         replication::start(Arc::new(self.clone()))
     }

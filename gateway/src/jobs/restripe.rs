@@ -1,6 +1,6 @@
-//! Restripes objects whose stripes are wider than the cluster's current stripe shape. Such stripes
-//! do not tolerate the configured number of node failures. They occur after an upgrade, after the
-//! cluster has shrunk, or after the configured tolerance was raised.
+//! Rewrites objects whose stripes are wider (have more data shards) than the cluster's current
+//! stripe shape. Such stripes do not tolerate the configured number of node failures. They occur
+//! after an upgrade, after the cluster has shrunk, or after the configured tolerance was raised.
 //!
 //! The gateway assigned to a metadata group scans the group's object versions. It copies each
 //! object, or each part, into new stripes, and one command then points the version at the copy.
@@ -39,17 +39,18 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// After a pass that found work, the next pass starts after this fraction (1/N) of a day; otherwise
-/// after a full day. The next pass retries failures, and covers uploads that were in progress.
+/// If a pass restriped or failed on any version, the next pass starts after a day divided by this
+/// number; otherwise after a full day. The next pass retries the failures, and covers uploads that
+/// were in progress.
 const RETRY_DAY_DIVISOR: u32 = 24;
-/// Stripe rows counted per command.
+/// Number of stripe rows that one `CountShapes` command adds to the group's counts by shape.
 const ROWS_PER_COUNT_COMMAND: u32 = 512;
 /// Versions listed per query.
 const VERSIONS_PER_PAGE: u32 = 128;
 /// Small objects are copied concurrently, so that they share stripes.
 const CONCURRENT_SMALL_COPIES_MAX: usize = 16;
-/// Restriping requires more than this fraction (1/N) of the capacity to be free, because the old
-/// stripes are retained until the next metadata backup. `status` warns of low space at the same
+/// Restriping runs only while more than 1/N of the capacity is free, because the old stripes are
+/// retained until the next metadata backup. `tenfour status` warns of low space at the same
 /// threshold.
 const MIN_FREE_DIVISOR: u64 = 5;
 
@@ -134,8 +135,9 @@ impl Gateway {
         }))
     }
 
-    /// Asks the group to count its stripes by shape, and restripes the group if some stripes are
-    /// too wide. `next_pass_at` is `None` until counting has been started.
+    /// Restripes the group if a pass is due and the group's counts of stripes by shape show some
+    /// that are too wide. `next_pass_at` is `None` on the first call for a shape, which makes the
+    /// group finish counting first.
     async fn restripe_if_due(
         &self,
         group: MetaGroupId,
@@ -185,9 +187,10 @@ impl Gateway {
         }
     }
 
-    /// Sends `CountShapes` commands until the group has counted all its stripes. The query can
-    /// return totals a few rows early, by counting those rows itself, so one more command is sent
-    /// after the query first succeeds.
+    /// Sends `CountShapes` commands until the group has counted all its stripes. The `Shapes` query
+    /// already succeeds when only a few rows are left, because it counts those on the fly. One more
+    /// command is therefore sent after the query first succeeds, so that the stored counts are
+    /// complete.
     async fn count_shapes(&self, group: MetaGroupId) -> Result<ShapeCounts, MetadataError> {
         loop {
             let (started_at, counts) = (Instant::now(), self.shape_counts(group).await?);
@@ -432,7 +435,7 @@ impl Gateway {
             )
             .await;
         let (summary, data) = write_result.map_err(|error| source.relay.root_cause(error))?;
-        // Verify the checksums now, because the commit releases the original data.
+        // Verify the checksums before committing, because the commit frees the original data.
         if summary.checksums != checksums {
             return Err(OpError::ChecksumMismatch("checksum"));
         }
@@ -469,9 +472,9 @@ impl Gateway {
     }
 }
 
-/// Whether all nodes are up, the intended node tolerance is met, and every placement group has all
-/// its disks. Otherwise restriping must wait: the shape may be temporary, the new shards would have
-/// to move again, and repair needs the bandwidth.
+/// Whether all nodes are up, stripes of the current shape survive the configured number of node
+/// failures, and every placement group has all its disks. Otherwise restriping must wait: the shape
+/// may be temporary, the new shards would have to move again, and repair needs the bandwidth.
 fn is_cluster_stable(map: &ClusterMap) -> bool {
     map.nodes.values().all(|node| node.state == NodeState::Up)
         && map
@@ -500,7 +503,7 @@ impl Source for CopySource {
         self.relay.wants_crc64()
     }
 
-    /// The object keeps its ETag, so no MD5 has to be computed.
+    /// Returns true only to skip the MD5 computation: the object keeps its existing ETag.
     fn hides_md5(&self) -> bool {
         true
     }

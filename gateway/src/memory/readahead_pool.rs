@@ -15,7 +15,8 @@ const MIN_RETENTION: Duration = Duration::from_secs(1);
 
 /// Buffered data that a reader can gather again.
 pub(crate) trait Readahead: Send + 'static {
-    /// Returns the approximate amount of shared memory held, in bytes.
+    /// Returns the approximate number of bytes that the data occupies in the registered memory
+    /// pool.
     fn bytes(&self) -> usize;
 }
 

@@ -12,8 +12,8 @@ const FLOW_COUNT: usize = 256;
 /// Largest request that counts as small.
 const SMALL_BYTES_MAX: usize = 2 << 20;
 
-/// The flow (hash bucket) of the user that a request belongs to. The gateway's own work uses the
-/// default flow.
+/// Identifies a user for fair queueing, as a hash bucket of the account name. The gateway's own
+/// work uses the default value.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 pub(crate) struct Flow(usize);
 

@@ -27,7 +27,7 @@ pub(crate) struct Credits {
 #[derive(Default)]
 struct CreditTable {
     nodes: HashMap<NodeId, NodeCredits>,
-    /// At most one waiter per stripe being written.
+    /// Requests that are waiting for credits. Each stripe being written adds at most one.
     queue: WaitQueue<oneshot::Sender<Vec<Credit>>>,
 }
 
@@ -35,9 +35,10 @@ struct NodeCredits {
     link_state: LinkState,
     /// Number of slots that the node granted on its last connection.
     slot_count: usize,
-    /// Slots are used in FIFO order. Nodes that run an older release revoke access to a slot that
-    /// is unused for 7 days, and close the connection if the slot is then written to. Rotating
-    /// through the slots prevents this, as long as every slot gets written within those 7 days.
+    /// The free slots, as slot number and remote memory address, used in FIFO order. Nodes that run
+    /// an older release revoke access to a slot that is unused for 7 days, and close the connection
+    /// if the slot is then written to. Rotating through the slots prevents this, as long as every
+    /// slot gets written within those 7 days.
     free_slots: VecDeque<(u16, Remote)>,
 }
 
@@ -54,7 +55,7 @@ impl LinkState {
     }
 }
 
-/// Credits to deliver to a waiter.
+/// A waiter's channel, and the credits to send on it.
 type Allocation = (oneshot::Sender<Vec<Credit>>, Vec<Credit>);
 
 /// The right to write once to one of a node's staging slots.
@@ -160,8 +161,8 @@ impl Credits {
         true
     }
 
-    /// Handles a closed connection: fails the requests that wait for the node's slots. Removing
-    /// them may unblock requests that are queued behind them.
+    /// Fails the requests that wait for the slots of a closed connection, which may unblock
+    /// requests queued behind them. Does nothing if the node already has a newer connection.
     pub(super) fn close(self: &Arc<Self>, link: &Link) {
         self.remove_node(link.node(), |state| state.is_connected_via(link));
     }
@@ -329,13 +330,14 @@ fn take_credits(
 }
 
 impl Credit {
-    /// Returns the transport that will carry the record.
+    /// Returns the transport of this credit's connection.
     pub(crate) fn provider(&self) -> Provider {
         self.link.provider()
     }
 
-    /// Writes a record for `disk` into the slot. The node's response, or a later failure, is
-    /// delivered to `inbox` under `tag`. Returns an error only if the write could not be posted.
+    /// Writes a record (a shard with its header) for `disk` into the slot. The node's response, or
+    /// a later failure, is delivered to `inbox` under `tag`. Returns an error only if the write
+    /// could not be posted.
     pub(crate) fn post(
         mut self,
         disk: DiskId,

@@ -51,7 +51,7 @@ impl Dormancy {
     }
 
     /// Ends the dormancy, once connecting has succeeded or failed. Returns whether the node was
-    /// dormant.
+    /// dormant or waking.
     pub(super) fn leave(&self) -> bool {
         let was_dormant: bool =
             std::mem::replace(&mut *self.state.lock(), State::Awake) != State::Awake;

@@ -23,9 +23,9 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(15);
 /// Minimum interval between refreshes. A disk that rejects a write as full triggers an early
 /// refresh.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
-/// Fill is measured in units of 1/N of a disk's capacity.
+/// Fill levels are measured in units: a disk's capacity is this many.
 const FILL_UNITS: u64 = 64;
-/// A disk may be this many units above the cluster average before it is avoided.
+/// Number of fill units by which a disk may exceed the cluster average before it is avoided.
 const TOLERATED_EXCESS_UNITS: u64 = 2;
 
 /// The fill level of each disk.
@@ -75,8 +75,8 @@ impl DiskFill {
         }
     }
 
-    /// Returns a disk's free space in units. Never returns 0, because a disk that was reported as
-    /// full may have space by now.
+    /// Returns a disk's free space in fill units. Never returns 0, which would exclude the disk
+    /// from placement: a disk that was reported as full may have space by now.
     pub(crate) fn free_units(&self, disk: DiskId) -> u64 {
         self.free_units.get(&disk).copied().unwrap_or(FILL_UNITS)
     }

@@ -1,4 +1,4 @@
-//! Collects the responses of one fan-out or gather.
+//! Collects the nodes' responses for one stripe write (fan-out) or read (gather).
 //!
 //! The waiter states how many responses it needs, so that 14 responses wake it once rather than 14
 //! times. Only an urgent response (a failure) wakes it earlier.

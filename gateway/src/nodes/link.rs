@@ -1,8 +1,9 @@
-//! A live connection to a node: tracks requests in flight and delivers their responses.
+//! A live connection to a node: tracks requests in flight and delivers their responses. A store
+//! writes a shard to the node, and a fetch reads part of one.
 //!
-//! A request stays registered until its response arrives, even if the caller has given up. The
-//! request owns memory that the node may still write to. If the node's access to that memory were
-//! revoked, a late write would break the whole connection.
+//! A request stays registered until its response arrives, even if the caller has given up, because
+//! the request owns memory that the node may still write to. If the node's access to that memory
+//! were revoked, a late write would break the whole connection.
 
 mod deliveries;
 
@@ -31,8 +32,8 @@ use tenfour_types::shard_service::{
 use tenfour_types::{DiskId, Epoch, Level, NodeId, Wire};
 use tokio::sync::{oneshot, watch};
 
-/// Maximum number of outstanding requests per node, excluding stores. Further ones fail with
-/// `Busy`.
+/// Maximum number of outstanding requests per node, excluding stores and deliveries. Further ones
+/// fail with `Busy`.
 const REQUESTS_MAX: usize = 128;
 
 /// Why a request to a node failed.
@@ -48,7 +49,7 @@ pub(crate) enum NodeError {
     NotDelivered(DeliveryError),
 }
 
-/// Proof that a node acknowledged a record as durable. Constructed only from that acknowledgement.
+/// Proof that a node acknowledged a shard as durable. Constructed only from that acknowledgement.
 #[derive(Debug)]
 pub(crate) struct StoreAck(());
 
@@ -126,8 +127,8 @@ pub(crate) enum Waiter {
     Call(oneshot::Sender<FromNode>),
     /// A liveness probe.
     Probe,
-    /// A query for the ways in which the node can reach clients. The link itself stores the
-    /// response.
+    /// A query for the transports and endpoints over which the node can reach clients. The response
+    /// is stored in the link's `client_access`.
     ClientAccess,
 }
 
@@ -205,7 +206,8 @@ impl Link {
             .is_silent(threshold, Instant::now())
     }
 
-    /// Writes a record for `disk` into a staging slot.
+    /// Writes a record (a shard with its header) for `disk` into a staging slot. The node's
+    /// response is delivered to `inbox` under `tag`.
     pub(super) fn store(
         &self,
         disk: DiskId,
@@ -248,7 +250,8 @@ impl Link {
             Some(Err(_)) => NodeError::Disconnected,
             None => NodeError::Busy,
         };
-        // If the entry is gone, the connection has just failed and the inbox was already notified.
+        // If the entry is gone, the connection has just failed and the error is already in the
+        // inbox. Return `Ok` then, so that it is not reported twice.
         let mut state = self.state.lock();
         state
             .outstanding_requests
@@ -261,8 +264,9 @@ impl Link {
     }
 
     /// Asks the node to write a range of a shard's payload to the start of `buffer`. `epoch` is the
-    /// version of the cluster map by which the shard was located, and `feature_level` selects the
-    /// message format. The caller must verify the data, because the node may send it unverified.
+    /// version of the cluster map that was used to locate the shard, and `feature_level` selects
+    /// the message format. The caller must verify the data, because the node may send it
+    /// unverified.
     pub(crate) fn fetch(
         &self,
         shard: ShardRef,
@@ -422,7 +426,7 @@ impl Link {
         }
     }
 
-    /// Delivers the result of the store in `slot`.
+    /// Delivers the result of the store that used staging slot `slot`.
     pub(super) fn complete_store(
         &self,
         slot: u16,
@@ -510,8 +514,8 @@ impl Link {
         ResponseLatency::Other
     }
 
-    /// Releases a fetch and its memory before the node has responded. This is a deliberate bug,
-    /// which tests enable to check that it is detected.
+    /// Fault injection: releases a fetch and its memory before the node has responded. Tests enable
+    /// this deliberate bug to check that it is detected.
     pub(crate) fn release_fetch_early(&self, inbox: &Arc<Inbox<FetchResponse>>, tag: usize) {
         let is_matching_fetch = |pending: &mut PendingRequest| match &pending.waiter {
             Waiter::Fetch {

@@ -85,8 +85,8 @@ struct HealthSnapshot {
 
 impl HealthView {
     /// Whether a disk's node is connected, and neither the node nor the disk is late. Lateness is
-    /// ignored if more than `PARITY_SHARDS` nodes and more than a third of all nodes are slow. The
-    /// cause is then probably this gateway or the network.
+    /// ignored if the slow nodes outnumber both `PARITY_SHARDS` and a third of the connected nodes,
+    /// because the cause is then probably this gateway or the network.
     pub(crate) fn is_ready(&self, node: NodeId, disk: DiskId) -> bool {
         let snapshot: &HealthSnapshot = &self.0;
         let is_late = snapshot.late_nodes.binary_search(&node).is_ok()
@@ -118,15 +118,16 @@ pub(crate) struct Nodes {
 
 pub(crate) struct Shared {
     config: NodesConfig,
-    /// Random offset into a node's equivalent endpoints, so that gateways spread over the network
-    /// links.
+    /// Random offset into a node's endpoints of one transport, so that different gateways prefer
+    /// different NICs.
     endpoint_offset: usize,
     domain: Domain,
     credits: Arc<Credits>,
     peers: RwLock<HashMap<NodeId, Arc<Peer>>>,
     /// Number of dormant peers.
     dormant_count: Arc<AtomicUsize>,
-    /// Cached views for writes and for reads.
+    /// The cached health views, each with the time at which it was computed: index 0 for writes, 1
+    /// for reads.
     cached_views: [Mutex<Option<(Instant, HealthView)>>; 2],
     rejections: RecentRejections,
     disk_fill: ArcSwap<DiskFill>,
@@ -175,7 +176,7 @@ impl Nodes {
         nodes
     }
 
-    /// Waits up to `max_wait` until every node that the map shows as up is ready.
+    /// Waits up to `max_wait` until as many nodes are responsive as the map shows as up.
     pub(crate) async fn wait_for_connections(&self, max_wait: Duration) {
         let deadline = Instant::now() + max_wait;
         while self.ready_count()
@@ -220,7 +221,8 @@ impl Nodes {
         }
     }
 
-    /// Like `wake_holders`, but does not wait. Returns `true` if no holder is dormant.
+    /// Like `wake_holders`, but does not wait. Returns `true` if none of those nodes is dormant, so
+    /// that there is nothing to wait for.
     pub(crate) fn try_wake_holders(&self, map: &ClusterMap, stripe_row: &StripeRow) -> bool {
         self.start_waking(map, stripe_row).is_empty()
     }
@@ -257,8 +259,8 @@ impl Nodes {
     /// Like `link`, but waits until a dormant node is connected, or connecting has failed.
     pub(crate) async fn wait_for_link(&self, node: NodeId) -> Option<Arc<Link>> {
         let peer: Arc<Peer> = Arc::clone(self.shared.peers.read().get(&node)?);
-        // Allow time for one unresponsive endpoint, and for connecting to the next one and
-        // receiving its staging slots.
+        // Allow three timeouts: one for an unresponsive endpoint, one to connect to the next, and
+        // one to receive the node's staging slots.
         let deadline = Instant::now() + 3 * CONNECT_TIMEOUT.scaled();
         while peer.dormancy().is_dormant() && Instant::now() < deadline {
             peer.dormancy().wake();
@@ -275,7 +277,8 @@ impl Nodes {
     }
 
     /// Returns the health view for choosing a substitute disk during a write. Healthy nodes have
-    /// already responded by that point, so a node counts as late after only half the hedge delay.
+    /// already acknowledged their shards of that write, so a node counts as late after only half
+    /// the hedge delay.
     pub(crate) fn view_for_substitutes(&self) -> HealthView {
         self.compute_view(self.store_hedge_delay() / 2, true)
     }
@@ -304,8 +307,9 @@ impl Nodes {
         }
     }
 
-    /// Computes a health view. `late_threshold` is capped at `node_down_timeout`, so that a node
-    /// that is considered down always counts as late until it responds.
+    /// Computes a health view in which a node or disk is late after `late_threshold` without a
+    /// response. The threshold is capped at `node_down_timeout`, so that a node that is considered
+    /// down always counts as late.
     fn compute_view(&self, late_threshold: Duration, include_stores: bool) -> HealthView {
         let late_threshold = late_threshold.min(self.shared.config.node_down_timeout);
         let mut snapshot = HealthSnapshot::default();

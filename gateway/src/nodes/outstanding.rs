@@ -17,8 +17,8 @@ pub(super) enum RequestKind {
 
 struct PendingCount {
     count: usize,
-    /// Time of the last progress: the last response of this kind, or the request that raised
-    /// `count` from zero, whichever is later.
+    /// When the last response of this kind arrived, or when `count` rose from zero, whichever is
+    /// later.
     last_progress_at: Instant,
 }
 
@@ -84,10 +84,10 @@ impl OutstandingRequests {
         })
     }
 
-    /// Reports whether the node is late, and which of its disks have had requests without a
-    /// response for `threshold`. Stores count only if `include_stores` is set. The node itself is
-    /// late if it has sent no response at all since an overdue request was made, or if overdue
-    /// stores occupy all its staging slots.
+    /// Reports which disks have had requests without a response for `threshold`, and whether the
+    /// node itself is late. It is late if it has sent no response at all since an overdue request
+    /// was made, or if overdue stores occupy all its staging slots. Stores count only if
+    /// `include_stores` is set.
     pub(super) fn lateness(
         &self,
         threshold: Duration,

@@ -1,7 +1,7 @@
 //! Chooses which of a node's endpoints to use: the first reachable one in the node's order of
-//! preference. If a node has several endpoints of the same provider (transport), they belong to
-//! different network links. Connections to the nodes are spread over those links, and fail over
-//! between them.
+//! preference. If a node has several endpoints of the same provider (transport), they are on
+//! different network paths, such as different NICs. Connections to the nodes are spread over those
+//! paths, and fail over between them.
 //!
 //! An endpoint that failed is tried last for a while, so that a dead NIC costs one timeout rather
 //! than one per reconnection. Each change of endpoint is logged once, with the reasons why the
@@ -23,8 +23,9 @@ use tokio::time::timeout;
 const MIN_HEALTHY_LIFETIME: Duration = Duration::from_secs(2);
 /// Timeout of the first attempt at an endpoint, if the same provider has another endpoint to try.
 const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Timeout for an endpoint that failed recently. Applies only if another endpoint worked until its
-/// connection broke, since the node is more likely to come back on that one.
+/// Timeout for an endpoint that failed recently, if the last connection used another endpoint of
+/// the same provider. It is short because the node is more likely to come back on that other
+/// endpoint.
 const RETRY_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(250);
 /// Maximum number of failed endpoints remembered per node.
 const FAILED_ENDPOINTS_MAX: usize = 16;
@@ -69,14 +70,14 @@ pub(super) struct NodeConnection {
 /// Connection history of one node's endpoints.
 pub(super) struct EndpointSelector {
     node: NodeId,
-    /// Selects which of several equivalent network links is preferred.
+    /// Selects which of several endpoints of the same provider is preferred.
     link_offset: usize,
     failure_ttl: Duration,
     /// Endpoints that failed, with the time and reason.
     failed_endpoints: Vec<(Endpoint, Instant, String)>,
     /// The last endpoint that worked until its connection broke.
     last_broken_endpoint: Option<BrokenEndpoint>,
-    /// The endpoint that was last logged.
+    /// The endpoint in use when the last "connected" message was logged.
     logged_endpoint: Option<Endpoint>,
     /// Whether the node's rejection of this gateway has been logged.
     has_logged_rejection: bool,
@@ -134,9 +135,10 @@ impl EndpointSelector {
         Err(last_error)
     }
 
-    /// Orders the endpoints for connection attempts. Failed endpoints come last. An endpoint whose
-    /// connection broke comes after the other endpoints of its provider, but before the endpoints
-    /// of less preferred providers.
+    /// Orders the endpoints for connection attempts. Endpoints that failed recently come last. An
+    /// endpoint whose established connection broke is in between: after its provider's other
+    /// endpoints, but before less preferred providers. Once a reconnection to it has failed, it
+    /// counts as failed, but is tried first among its provider's failed endpoints.
     fn order_by_preference<'a>(&self, usable_endpoints: &'a [Endpoint]) -> Vec<&'a Endpoint> {
         let broken_endpoint = self.recently_broken_endpoint();
         let is_broken = |endpoint: &Endpoint| {
@@ -320,8 +322,8 @@ impl EndpointSelector {
             .is_some_and(|best_endpoint| best_endpoint != current_endpoint)
     }
 
-    /// Records a broken connection. The next connection uses another network link if possible,
-    /// since finding out that this link is dead may take a full timeout.
+    /// Records a broken connection. The next connection uses another endpoint of the same provider
+    /// if possible, since finding out that this one is dead may take a full timeout.
     pub(super) fn record_disconnect(
         &mut self,
         endpoint: &Endpoint,
@@ -343,7 +345,7 @@ impl EndpointSelector {
         }
     }
 
-    /// Moves `endpoint` behind the other links of its provider.
+    /// Moves `endpoint` behind the other endpoints of its provider.
     fn deprioritize(&mut self, endpoint: &Endpoint, reason: String) {
         self.record_failure(endpoint, reason);
         self.last_broken_endpoint = Some(BrokenEndpoint {
@@ -413,7 +415,7 @@ fn connect_options(hello: &Hello) -> ConnectOptions {
     }
 }
 
-/// Checks that the peer is the expected node, and waits for its slot grant.
+/// Checks that the peer is the expected node, and waits for its list of staging slots.
 async fn finish_handshake(
     connection: Connection,
     endpoint: &Endpoint,

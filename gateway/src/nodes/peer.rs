@@ -18,8 +18,8 @@ use tenfour_types::{NodeId, Wire};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-/// In a large cluster, a starting gateway spreads its connections over this period. Nodes that it
-/// needs are connected at once.
+/// In a large cluster, a starting gateway spreads its connection attempts over this period. A node
+/// that a request needs is connected immediately.
 const INITIAL_CONNECT_SPREAD: Duration = Duration::from_secs(10);
 /// Interval at which a dormant peer's task checks that the gateway still exists.
 const DORMANT_POLL_INTERVAL: Duration = Duration::from_mins(1);
@@ -29,7 +29,8 @@ const RECONNECT_BACKOFF_RANGE: (Duration, Duration) =
 /// Poll interval and timeout for draining a replaced connection.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
-/// Interval between liveness checks of a link, and the time allowed for a probe's response.
+/// Interval between checks that a connection still responds, and the time allowed for a probe's
+/// response.
 const LIVENESS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum interval between attempts to get more staging slots, as a multiple of
 /// `upgrade_interval`.
@@ -75,7 +76,8 @@ impl Peer {
         &self.dormancy
     }
 
-    /// Makes the peer dormant. Returns `false` if a request needs it now.
+    /// Makes the peer dormant. Returns `false`, and leaves it awake, if a request is waiting for
+    /// the node's staging slots.
     fn try_make_dormant(&self, credits: &Credits) -> bool {
         self.dormancy.mark_dormant();
         let is_dormant: bool = credits.set_dormant(self.id, &self.dormancy);
@@ -118,8 +120,8 @@ impl Peer {
     }
 }
 
-/// The shared state that a peer's task needs. The task rebuilds the context from a weak reference
-/// for each new connection, and therefore ends once the gateway has been dropped.
+/// The shared state that a peer's task needs. The task rebuilds it from a weak reference before
+/// each connection attempt, so that it ends once the gateway has been dropped.
 struct PeerContext {
     domain: Domain,
     credits: Arc<Credits>,
@@ -260,8 +262,8 @@ async fn serve_connection(
     None
 }
 
-/// Returns a better connection once there is one: over a preferred endpoint, over another network
-/// link if the current link stops responding, or with more staging slots.
+/// Waits for a replacement connection: one to a preferred endpoint, one over another network path
+/// if this connection stops responding, or one with more staging slots.
 ///
 /// A node grants slots only when a connection is opened, and other gateways may have held most of
 /// its slots at that time. Reconnecting may therefore yield more slots. Because that is not
@@ -356,7 +358,7 @@ async fn wait_until_unresponsive(link: &Link, node_down_timeout: Duration) {
     loop {
         sleep(LIVENESS_POLL_INTERVAL.scaled()).await;
         if link.is_silent(node_down_timeout) {
-            // A node with a hung disk still responds to probes.
+            // Probe first, so that a hung disk is not mistaken for a dead connection.
             link.probe();
             sleep(LIVENESS_POLL_INTERVAL.scaled()).await;
             if link.is_silent(node_down_timeout) {
@@ -366,8 +368,8 @@ async fn wait_until_unresponsive(link: &Link, node_down_timeout: Duration) {
     }
 }
 
-/// Waits for the outstanding requests of a replaced connection, and closes the connection. Stops
-/// waiting if the node stops responding, or after `DRAIN_TIMEOUT`.
+/// Waits for the outstanding requests of a replaced or unused connection, and closes the
+/// connection. Stops waiting if the node stops responding, or after `DRAIN_TIMEOUT`.
 async fn drain_and_close(
     link: Arc<Link>,
     receive_loop: impl Future<Output = String>,

@@ -2,9 +2,9 @@
 //! blocks that it sends, so without this request it would neither learn of the damage nor repair
 //! it.
 //!
-//! The work is bounded: one deduplicated request per node at a time, with a pause after each batch.
-//! Reports that do not fit in the queue are dropped; a later read or scrub finds those shards
-//! again.
+//! The work is bounded: each node gets one request at a time, which lists each shard once, and
+//! there is a pause after each batch. Reports that do not fit in the queue are dropped; a later
+//! read or scrub finds those shards again.
 
 use super::Nodes;
 use futures::future::join_all;

@@ -30,7 +30,8 @@ impl<T> Default for WaitQueue<T> {
 }
 
 impl<T> WaitQueue<T> {
-    /// Enqueues a waiter for one or more nodes, and returns its ticket.
+    /// Enqueues a waiter for one or more nodes, and returns its ticket, an increasing number that
+    /// gives its place in the queue.
     pub(super) fn join(&mut self, nodes: &[NodeId], waiter: T) -> u64 {
         self.last_ticket += 1;
         self.tickets_by_node
@@ -54,8 +55,8 @@ impl<T> WaitQueue<T> {
         Some(entry)
     }
 
-    /// Returns the ticket and nodes of the first waiter at `node`, if it is also first at all its
-    /// other nodes.
+    /// Returns the ticket and nodes of the earliest waiter that needs `node`, if it is also the
+    /// earliest for all its other nodes.
     pub(super) fn ready_waiter_at(&self, node: NodeId) -> Option<(u64, &[NodeId])> {
         let ticket = self.first_ticket(node)?;
         let nodes = &self.entries.get(&ticket)?.nodes;
@@ -65,7 +66,7 @@ impl<T> WaitQueue<T> {
             .then_some((ticket, nodes))
     }
 
-    /// Returns the ticket of the first waiter at `node`.
+    /// Returns the ticket of the earliest waiter that needs `node`.
     pub(super) fn first_ticket(&self, node: NodeId) -> Option<u64> {
         self.tickets_by_node
             .range((node, 0)..=(node, u64::MAX))

@@ -8,8 +8,8 @@
 //! the typical latency no longer delays the next batch.
 //!
 //! The clients of a finished batch tend to send their next objects at the same time. The next batch
-//! therefore waits (lingers) until the expected number of objects has arrived, but no longer than
-//! the batch latency divided by [`LINGER_DIVISOR`].
+//! therefore waits (lingers) until as many new objects have arrived as the finished batch held, but
+//! no longer than the batch latency divided by [`LINGER_DIVISOR`].
 
 use std::time::Duration;
 use tokio::time::Instant;
@@ -20,13 +20,14 @@ const BATCH_WAIT_MAX: Duration = Duration::from_millis(100);
 const LINGER_DIVISOR: u32 = 4;
 /// Latency estimate until the first batch finishes.
 const INITIAL_LATENCY: Duration = Duration::from_millis(5);
-/// The newest sample has weight 1/N in the moving average of the latency.
+/// In the moving average of the batch latency, the newest sample's weight is 1 divided by this
+/// number.
 const LATENCY_SMOOTHING: u32 = 4;
 
 pub(super) struct BatchTimer {
     /// Number of batches started.
     started_batch_count: u64,
-    /// Number and start time of the newest batch, while it is in flight.
+    /// Sequence number and start time of the newest batch, while it is in flight.
     newest_batch: Option<(u64, Instant)>,
     typical_latency: Duration,
     /// The number of objects that the next batch waits for, and the deadline of that wait.
@@ -45,8 +46,8 @@ impl Default for BatchTimer {
 }
 
 impl BatchTimer {
-    /// Returns the time until which `pending_count` objects should wait, unless a batch finishes or
-    /// more objects arrive. Returns `None` if they should be written now.
+    /// Returns when the `pending_count` objects must be written at the latest, or `None` if they
+    /// should be written now. Ask again when a batch finishes or more objects arrive.
     pub(super) fn batch_deadline(&self, pending_count: usize, now: Instant) -> Option<Instant> {
         let deadline = match (self.newest_batch, self.linger) {
             (Some((_, started_at)), _) => {

@@ -6,15 +6,16 @@ use tenfour_erasure::geometry::StripeGeometry;
 use tenfour_types::Shape;
 use tenfour_types::limits::{SHARD_ALIGN_BYTES, SHARD_BYTES_MIN};
 
-/// Objects up to this size count as tiny. They are always packed, and may use more padding than
-/// other small objects.
+/// Objects up to this size count as tiny. They share a stripe even when the packer's memory budget
+/// is low, and may use more padding than other small objects.
 pub(super) const TINY_BYTES_MAX: usize = 64 << 10;
 /// If all objects are tiny, a shard-aligned layout (each object within one shard) may use up to
 /// this many times the disk space of a contiguous layout.
 const SPACE_FACTOR_MAX: usize = 2;
-/// Limits the padding of a shard-aligned layout if not all objects are tiny, because padding then
-/// costs more than a GET from two nodes. The stripe may exceed the size of the objects and their
-/// parity by at most 1/N. For a 10+4 stripe, the limit is 1.5 times the objects' size.
+/// If any object is not tiny, a shard-aligned layout may exceed the size of the objects and their
+/// parity by at most that size divided by this number. For a 10+4 stripe, the total is then 1.5
+/// times the objects' size. More padding would cost more than reading such an object from two
+/// nodes.
 const LONG_OBJECT_PADDING_DIVISOR: usize = 14;
 
 /// The layout of a shared stripe.
@@ -25,11 +26,11 @@ pub(super) struct Layout {
     pub(super) ranges: Vec<Range<usize>>,
 }
 
-/// Plans the layout of a stripe. A single object gets the cheapest of `shapes`. Otherwise each
-/// object is placed within one shard, so that its GET reads from one node. That layout is used only
-/// if it wastes little disk space, and takes no more space than separate stripes would. If not,
-/// objects are contiguous, and a GET reads one more node per shard boundary crossed. Returns `None`
-/// if there is no data, or more than fits in a stripe.
+/// Plans the layout of a stripe. A single object gets the one of `shapes` that takes the least disk
+/// space. Several objects are each placed within one shard, so that a GET reads from one node,
+/// provided that this wastes little disk space and takes no more than separate stripes would.
+/// Otherwise they are placed contiguously, and a GET reads from one more node per shard boundary
+/// crossed. Returns `None` if there is no data, or more than fits in a stripe.
 pub(super) fn plan_layout(lengths: &[usize], shapes: &RangeInclusive<Shape>) -> Option<Layout> {
     let contiguous_layout = plan_contiguous(lengths, shapes)?;
     if lengths.len() == 1 {

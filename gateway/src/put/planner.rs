@@ -1,9 +1,10 @@
 //! Cuts the remaining data of a PUT into stripes.
 //!
 //! A stripe is normally as long as possible, and holds registered memory while it waits for the
-//! client's data. When memory is scarce, a stripe is cut short after a grace period. The next
-//! stripe is then sized to the amount that the client can send within one grace period. Slow
-//! clients therefore hold little memory, and no client has to be rejected for being slow.
+//! client's data. When memory is scarce, a stripe that is not full after a grace period is cut
+//! short: it is written with the data received so far. The next stripe is then sized to the amount
+//! that the client can send within one grace period. Slow clients therefore hold little memory, and
+//! no client has to be rejected for being slow.
 
 use super::internal_error;
 use crate::memory::Memory;
@@ -20,8 +21,8 @@ use tokio::time::{Instant, timeout};
 /// Minimum planned length of a stripe when memory is scarce, in bytes. A stripe of this length is
 /// never cut short.
 const SHORT_STRIPE_BYTES_MIN: usize = 256 << 10;
-/// Maximum number of stripes per request that are cut short. The limit is needed because a single
-/// command commits all of a request's stripe rows.
+/// Maximum number of stripes per request that are cut short. The limit is needed because all of a
+/// request's stripe rows must fit into one metadata command.
 const SHORT_STRIPES_MAX: usize = 256;
 /// Interval at which memory pressure is checked while a client is idle.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -31,7 +32,7 @@ pub(super) struct StripePlanner {
     /// The number of data shards in each stripe of the request.
     shape: Shape,
     remaining_bytes: u64,
-    /// Bytes in earlier stripes.
+    /// Object bytes in the earlier stripes.
     consumed_bytes: u64,
     is_encrypted: bool,
     /// Bytes that the client is expected to send within the slow-client grace period, estimated
@@ -52,8 +53,8 @@ impl StripePlanner {
         }
     }
 
-    /// Recomputes the remaining bytes from the source's current `size`. A source may know only an
-    /// upper bound for its size at first.
+    /// Recomputes the remaining bytes from the source's current `size`, which can shrink: at first,
+    /// a source may know only an upper bound.
     pub(super) fn shrink_to(&mut self, size: u64) {
         self.remaining_bytes = size.saturating_sub(self.consumed_bytes);
     }
@@ -90,14 +91,15 @@ impl StripePlanner {
         }
     }
 
-    /// Tries to free memory by evicting the buffers of paused readers. Returns whether stripes must
-    /// still be cut short. Does nothing and returns false once `SHORT_STRIPES_MAX` is reached.
+    /// Returns whether memory is so scarce that stripes must be cut short, after trying to free
+    /// some by evicting the buffers of paused readers. Always false, with no eviction, once the
+    /// request has `SHORT_STRIPES_MAX` short stripes.
     fn reclaim_or_cut_short(&self, memory: &Memory) -> bool {
         self.short_stripe_count < SHORT_STRIPES_MAX && !memory.try_free_half_of_pool()
     }
 
-    /// Returns whether the partly filled stripe should end now, because the client is too slow
-    /// while memory is scarce. Otherwise waits until the client sends more data, and returns false.
+    /// Waits until the client sends more data, and returns false. Returns true instead if the grace
+    /// period has passed while memory is scarce: the partly filled stripe must then end now.
     pub(super) async fn should_end_early(
         &self,
         memory: &Memory,

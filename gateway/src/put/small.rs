@@ -1,6 +1,6 @@
 //! **The PUT protocol for small objects** and parts. The data is received and verified before it
-//! enters a stripe, because the stripe is shared with other objects. The steps are those of
-//! [`super`], in a different order.
+//! enters a stripe, because the stripe is shared with other objects. The steps keep their numbers
+//! from [`super`], but run in a different order.
 
 use super::{DurableData, Source};
 use crate::etag::EtagOptions;

@@ -19,8 +19,8 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 /// Maximum number of identical queries in flight. With a higher limit, callers wait less for a
-/// shared query, but more queries are sent. With a limit of one, even two clients would slow each
-/// other down.
+/// shared query, but more queries are sent. With a limit of one, even two concurrent callers would
+/// have to wait for each other.
 const IN_FLIGHT_MAX: usize = 4;
 /// A caller that receives no shared response within this time sends its own query.
 const SHARED_RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -40,7 +40,7 @@ struct KeyState<K: Hash + Eq, A> {
     next_query: Option<SharedQuery<K, A>>,
 }
 
-/// The next query, shared by all callers that arrived since the last one was sent.
+/// The next query to send. It is shared by all callers that arrive until it is sent.
 struct SharedQuery<K: Hash + Eq, A> {
     permit_sender: oneshot::Sender<Permit<K, A>>,
     response: SharedResponse<A>,
@@ -71,8 +71,8 @@ where
     K: Hash + Eq + Send + Sync + 'static,
     A: Clone + Send + Sync + 'static,
 {
-    /// Returns the response to a query that was sent after this call started. Also returns whether
-    /// the response was shared with other callers.
+    /// Returns the response to a query that was sent after this call started, and whether that
+    /// query was a shared one.
     pub(super) async fn run<F, E>(
         self: &Arc<Self>,
         key: K,
@@ -191,7 +191,8 @@ mod tests {
 
     type TestCoalescer = Arc<Coalescer<&'static str, u64>>;
 
-    /// A service whose queries block until the gate opens, and then return their sequence number.
+    /// A service whose queries each wait for a permit from `gate`, and then return their sequence
+    /// number.
     #[derive(Clone)]
     struct MockService {
         sent_count: Arc<AtomicU64>,
@@ -278,7 +279,7 @@ mod tests {
     async fn responses_are_never_stale() {
         let (coalescer, register) = (TestCoalescer::default(), Arc::<AtomicU64>::default());
         let read_register = |register: Arc<AtomicU64>| async move {
-            // Read at the earliest possible moment.
+            // Read before yielding, so that the response is as stale as it can legally be.
             let value_read = register.load(Ordering::SeqCst);
             for _ in 0..value_read % 7 {
                 yield_now().await;

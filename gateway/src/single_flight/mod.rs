@@ -61,7 +61,7 @@ impl Hash for LookupKey {
     }
 }
 
-/// Whether the query looks up a single object, and so is worth coalescing.
+/// Whether the query looks up a single object. Only such queries are coalesced.
 fn is_single_object_query(query: &IndexQuery) -> bool {
     matches!(
         query,

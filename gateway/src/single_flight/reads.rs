@@ -31,9 +31,9 @@ pub(crate) struct SharedRead {
     read_future: future::Shared<ReadFuture>,
     /// Whether another reader started this read.
     is_joined: bool,
-    /// Set if this reader may retry the read after a failure. A read that other readers have been
-    /// polling can fail for reasons that do not apply to this reader. For example, the read's
-    /// deadline may have passed while another reader waited for it.
+    /// Set if this reader may retry the read after a failure. A shared read can fail for reasons
+    /// that do not apply to this reader. For example, the timeout may have started when another
+    /// reader first awaited the read, long before this one did.
     retry_spec: Option<ReadSpec>,
     has_failed: bool,
     /// When this reader first awaited the read.
@@ -51,9 +51,10 @@ struct ReadSpec {
 }
 
 impl SharedRead {
-    /// If `may_wait_for_resources` is true, the read starts when it is first awaited. Otherwise the
-    /// read starts now, and `None` is returned if that would require waiting for memory or
-    /// connections.
+    /// Joins an in-flight read of the same range, or creates a new read. If
+    /// `may_wait_for_resources` is true, a new read starts when it is first awaited. Otherwise it
+    /// is a read-ahead: it starts now, and `None` is returned if that would require waiting for
+    /// memory or connections.
     pub(super) async fn start(
         in_flight_reads: &Arc<InFlightReads>,
         shared: &Arc<Shared>,
@@ -90,8 +91,8 @@ impl SharedRead {
                 started_gather => started_gather,
             },
         };
-        // Allow a retry of a read-ahead. Before this reader awaits the read, other readers may join
-        // the read, start its timeout, and then disconnect.
+        // Keep the spec of a read-ahead, so that this reader can retry it. Before this reader
+        // awaits the read, other readers may join it, start its timeout, and then disconnect.
         let retry_spec = started_gather.is_some().then(|| spec.clone());
         Ok(Some(Self {
             retry_spec,
@@ -104,7 +105,7 @@ impl SharedRead {
         self.is_joined
     }
 
-    /// Waits for the data, in order. Cancel-safe.
+    /// Waits for the data, and returns its chunks in byte order. Cancel-safe.
     pub(crate) async fn finish(&mut self) -> GatherResult {
         let first_awaited_at: Instant = *self.first_awaited_at.get_or_insert_with(Instant::now);
         loop {
@@ -112,7 +113,8 @@ impl SharedRead {
             let Some(spec) = self.retry_spec.take().filter(|_| result.is_err()) else {
                 return result;
             };
-            // A full read timeout has elapsed; do not make the client wait for another attempt.
+            // If this reader has already waited for a full read timeout, do not make the client
+            // wait for another attempt.
             if first_awaited_at.elapsed() >= spec.shared.read_timeout {
                 return result;
             }
@@ -148,7 +150,8 @@ impl ReadSpec {
             .and_then(WeakShared::upgrade)
     }
 
-    /// Registers a new shared read. If `started_gather` is set, the read continues that gather.
+    /// Creates a read and registers it, so that other readers can join it. If `started_gather` is
+    /// set, the read continues that `Gather` instead of starting a new one.
     fn start(self, started_gather: Option<Gather>) -> SharedRead {
         let range_key: StripeRange = self.range_key();
         let (shared, registration) = (

@@ -1,5 +1,5 @@
-//! Encodes a stripe in chunks, because encoding it at once would noticeably delay other tasks on
-//! the same thread.
+//! Encodes a stripe in chunks, because encoding it in one step would noticeably delay other tasks
+//! on the same thread.
 
 use super::{EncodedStripe, StripeBuilder, StripeError, payload_mut};
 use std::array;

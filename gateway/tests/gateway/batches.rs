@@ -306,7 +306,8 @@ async fn each_key_is_authorized_and_audited() {
 
     let reader = fixture.server.client(Provider::Shm, READER).await;
     let mut items = ["open/a", "closed/b", "open/missing", "closed/b"].map(GetItem::new);
-    // The error for this range would reveal the object's size.
+    // This range is invalid. An `InvalidRange` error would reveal the object's size, so the reader
+    // must get `AccessDenied`.
     items[3].range = Range::From(100, None);
     let denied = || item_error("AccessDenied");
     assert_eq!(

@@ -48,21 +48,24 @@ impl Producer {
         Self(EventTargets::new(&config).unwrap())
     }
 
-    /// Sends an event that uses `event` as both its key and its body.
+    /// Sends an event whose key and body are both the string `event`.
     async fn send(&self, event: &str) -> Result<(), SendError> {
         self.0.send("t", event, event.to_owned().into()).await
     }
 }
 
-/// A NATS server. By default its user may only publish to `events`.
+/// State of a mock NATS server. By default, the client may publish to the subject `events`, and may
+/// not subscribe.
 #[derive(Default)]
 struct MockNats {
     denies_publish: bool,
     allows_subscribe: bool,
-    /// The reply to every publish that names a reply subject, as JetStream publishes do.
+    /// The acknowledgement sent for each publish that has a reply subject, which is how JetStream
+    /// clients publish.
     reply: &'static str,
     published_payloads: Vec<String>,
-    /// Incrementing this makes the server close all existing connections as stale.
+    /// Incrementing this makes the server close each existing connection as stale when its next
+    /// command arrives.
     generation: u32,
 }
 
@@ -178,7 +181,7 @@ async fn jetstream_event_is_delivered_only_when_the_stream_acknowledges_it() {
     }
 }
 
-/// A Kafka cluster with the topic `events`. Brokers are identified by their ports.
+/// State of a mock Kafka cluster with one topic, `events`. Each broker's id is its port.
 #[derive(Default)]
 struct MockKafka {
     /// The port of each partition's leader.
@@ -323,7 +326,8 @@ async fn delivery_moves_from_a_hung_kafka_broker_to_the_new_leader() {
     producer.send("a").await.unwrap();
     cluster.lock().hung_port = first_port;
     cluster.lock().leader_ports = vec![second_port];
-    // The first attempt times out, unless the metadata is due for a refresh anyway.
+    // The first attempt goes to the hung broker and times out, unless the producer happens to
+    // refresh its partition leaders first.
     if producer.send("b").await.is_err() {
         producer.send("b").await.unwrap();
     }

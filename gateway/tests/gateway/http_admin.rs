@@ -55,7 +55,7 @@ async fn expect_error(
     )
 }
 
-/// Calls IAM as root.
+/// Sends an IAM API request as root. `form` holds its URL-encoded parameters.
 async fn call_iam(address: SocketAddr, form: &str) {
     let request = TestRequest::new("POST", "/", ROOT).body(format!("Version=2010-05-08&{form}"));
     let request = request
@@ -129,7 +129,7 @@ async fn permissions_control_cluster_view_and_node_drain() {
         (&json!(true), 3)
     );
 
-    // Being allowed to own buckets gives a user no access to the cluster's admin API.
+    // An ordinary user may create buckets, but has no admin API permissions by default.
     let alice_identity = get(address, ALICE, "whoami").await;
     assert_eq!(
         (
@@ -173,8 +173,8 @@ async fn permissions_control_cluster_view_and_node_drain() {
     );
     assert!(!is_draining(&*cluster.sync_nodes_to_map().await, 3));
 
-    // The first drain request fails with a warning about the drain's cost. An authorized user can
-    // then force the drain.
+    // Even with the permission, a drain without `force` is rejected with a warning about its cost.
+    // It succeeds with `force`.
     allow_alice_only(address, "tenfour:UpdateCluster").await;
     assert_eq!(
         expect_error(address, ALICE, "GET", "cluster", "").await.0,
@@ -201,7 +201,7 @@ async fn permissions_control_cluster_view_and_node_drain() {
         drain_response.text()
     );
     assert!(is_draining(&*cluster.sync_nodes_to_map().await, 3));
-    // The node holds no data, so it may already be drained.
+    // The state may be draining or already drained, since the node holds no data.
     assert_ne!(
         get(address, ROOT, "cluster").await["nodes"][3]["state"],
         "up"
@@ -265,7 +265,8 @@ async fn usage_traffic_and_explain_endpoints_report_data_and_reject_bad_input() 
     let traffic = get(address, ROOT, "traffic").await;
     assert_eq!(traffic["counters"]["puts"], 1, "{traffic}");
     assert!(traffic["uptime_seconds"].as_f64().unwrap() > 0.0 && traffic["gateway"].is_string());
-    // A request is counted after its last byte is sent, so the client may see the response first.
+    // Poll: the gateway counts a request only after it has sent the response, so the counter may
+    // lag behind the client.
     let put_stats = loop {
         let traffic = get(address, ROOT, "traffic").await;
         let request_stats = traffic["requests"].as_array().unwrap();
@@ -325,7 +326,8 @@ async fn usage_traffic_and_explain_endpoints_report_data_and_reject_bad_input() 
             "{method} {path}: {error_body}"
         );
     }
-    // Unsigned requests and requests signed for S3 are both rejected.
+    // The admin API rejects unsigned requests, and requests signed for the service `s3` instead of
+    // `tenfour`.
     let unsigned_request = Request::get("/-/admin/v1/cluster")
         .header("host", "localhost")
         .body(Full::default())

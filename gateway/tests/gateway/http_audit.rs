@@ -1,4 +1,4 @@
-//! The audit log and bucket access logs.
+//! Tests the audit log and S3 server access logging.
 
 use crate::native_front;
 use crate::support::client::{TestRequest, TestResponse, send};

@@ -127,7 +127,7 @@ async fn objects_survive_the_loss_of_four_nodes_over_http() {
 async fn paused_downloads_release_memory_and_complete() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
-    // The pool is large enough for two full stripes and the spare buffers.
+    // The memory pool holds only two full stripes, plus the gateway's spare buffers.
     config.pool_bytes = 36 << 20;
     config.memory_timeout = Duration::from_secs(60);
     let gateway = cluster.gateway_with(config).await;
@@ -162,8 +162,9 @@ async fn paused_downloads_release_memory_and_complete() {
 async fn stalled_uploads_release_memory_and_complete() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
-    // The pool is enough for two full stripes and the spare buffers. The memory timeout is much
-    // shorter than the time for which a client may stall.
+    // The memory pool holds only two full stripes, plus the gateway's spare buffers.
+    // `memory_timeout` is much shorter than the time for which a client may stall, so other
+    // requests fail unless the stalled uploads release their memory.
     config.pool_bytes = 36 << 20;
     config.memory_timeout = Duration::from_secs(6);
     let gateway = cluster.gateway_with(config).await;

@@ -16,8 +16,8 @@ use tenfour_s3::{HttpConfig, SigV2};
 /// A region other than us-east-1, so that clients have to discover it.
 const REGION: &str = "eu-test-1";
 
-/// Runs a script once per filter. Each filter selects some of the script's checks, which keeps each
-/// run short.
+/// Runs a Python test script once for each filter, which is passed as `--only`. Splitting the
+/// checks this way keeps each run short.
 async fn run_script(script: &str, filters: &[&str]) {
     if !scripts::python_has_modules("boto3") {
         return;

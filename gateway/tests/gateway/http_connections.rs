@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 /// Starts a server with a connection limit, then occupies one connection with an unfinished upload.
-/// To complete the upload, send `extra_bytes` bytes and then call `finish_upload`.
+/// To complete the upload, send `extra_bytes` more body bytes and then call `finish_upload`.
 async fn start_server_with_pending_upload(
     max_connections: usize,
     extra_bytes: usize,
@@ -124,7 +124,7 @@ async fn idle_connections_are_evicted_for_new_clients() {
         assert_served(&mut connection).await;
         idle_connections.push(connection);
     }
-    // The oldest idle connection was closed, but the busy one was not.
+    // The server has closed the oldest idle connection, but not the one with the pending upload.
     idle_connections[0]
         .read_to_end(&mut Vec::new())
         .await

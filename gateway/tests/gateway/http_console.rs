@@ -190,7 +190,8 @@ async fn stored_html_is_sandboxed() {
     );
     send_ok(TestRequest::new("GET", "/photos/a.html", ALICE).header("sec-fetch-dest", "image"))
         .await;
-    // The console works even if its host name starts with a bucket's name.
+    // The console's listener must not treat the first label of its host name as a virtual-hosted
+    // bucket name.
     send_ok(TestRequest::new("GET", "/photos/a.html", ALICE).header("host", "photos.lan:9001"))
         .await;
     server.stop().await;
@@ -349,7 +350,8 @@ async fn sign_in_works_with_identity_provider() {
     let cookie = cookie.split(';').next().unwrap();
     provider.nonce.lock().unwrap().clone_from(&params["nonce"]);
 
-    // A callback without a matching sign-in attempt fails without contacting the provider.
+    // A callback that reports an error, or whose cookie, state or issuer does not match the sign-in
+    // attempt, fails without a token request.
     let callback_path = format!(
         "/-/console/sign-in/done?code=c0de&state={}",
         params["state"]

@@ -1,4 +1,4 @@
-//! CORS, tested against the in-memory reference backend, since it needs no cluster.
+//! Tests CORS against the in-memory `Model` backend, since CORS needs no cluster.
 
 use crate::support::client::{TestRequest, send};
 use crate::support::model::Model;
@@ -55,7 +55,7 @@ async fn cors_uses_cached_rules_when_refresh_fails() {
     };
     assert_eq!(preflight_status("http://page").await, StatusCode::OK);
     model.metadata_down.store(true, Ordering::Relaxed);
-    // Let the cached configuration become stale.
+    // Wait until the server's cached CORS rules are due for a refresh.
     tokio::time::sleep(Duration::from_millis(1100)).await;
     assert_eq!(preflight_status("http://page").await, StatusCode::OK);
     assert!(

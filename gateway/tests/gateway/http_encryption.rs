@@ -1,5 +1,5 @@
-//! Encryption at rest as clients see it, tested against the in-memory reference backend (which
-//! stores the objects' encryption attributes) and against a real cluster.
+//! Tests encryption at rest as clients see it, against a real cluster and against the in-memory
+//! `Model` backend, which stores each object's encryption attributes.
 
 use crate::native_cluster::buffer_with;
 use crate::support::client::{TestRequest, TestResponse};
@@ -30,7 +30,8 @@ const SSE_HEADER: &str = "x-amz-server-side-encryption";
 const SSE_KEY_ID_HEADER: &str = "x-amz-server-side-encryption-aws-kms-key-id";
 const CHECKSUM_MODE: (&str, &str) = ("x-amz-checksum-mode", "ENABLED");
 
-/// Keyring entries that put the default KMS key into each of its states.
+/// This constant and the next three are keyring entries for the default KMS key, one for each
+/// state.
 const KEY_ENABLED: &str = r#"{"id":"default"}"#;
 const KEY_DISABLED: &str = r#"{"id":"default","state":"disabled"}"#;
 const KEY_PENDING_DELETION: &str = r#"{"id":"default","state":"pending-deletion"}"#;
@@ -202,7 +203,7 @@ async fn restricted_key_requires_policy_permission() {
     assert_eq!(put_and_get().await, (200, 403));
     allow_key_actions(address, &["kms:Decrypt"]).await;
     assert_eq!(put_and_get().await, (403, 200));
-    // Multipart uploads need both permissions.
+    // Multipart uploads need both `kms:GenerateDataKey` and `kms:Decrypt`.
     let create_upload_request = || {
         TestRequest::new("POST", "/shop/d?uploads", ALICE)
             .header(SSE_HEADER, "aws:kms")
@@ -288,7 +289,8 @@ async fn start_upload(address: SocketAddr) -> TestRequest {
     build_complete_request(&path, &part_response)
 }
 
-/// Replaces the default KMS key's keyring entry. Gateways see the change on their next refresh.
+/// Replaces the default KMS key's keyring entry. The server sees the change at its next
+/// configuration refresh.
 fn set_default_key_document(model: &Model, document: &str) {
     model.update_config(|config| {
         let documents = &mut Arc::make_mut(&mut config.identities).documents;

@@ -1,4 +1,4 @@
-//! Bucket notifications, from HTTP requests to a webhook.
+//! Tests that S3 requests trigger bucket notifications, and that a webhook receives them.
 
 use crate::support::client::{TestRequest, TestResponse};
 use crate::support::front::serve;
@@ -389,8 +389,8 @@ async fn filters_are_url_encoded_and_records_have_both_request_ids() {
         "InvalidArgument"
     );
 
-    // Each pair is a prefix filter and a matching key. The key is URL-encoded, as it appears in
-    // events.
+    // Each iteration has one (prefix filter, matching key) pair for each webhook. The key is
+    // URL-encoded, as it appears in events.
     for filters_and_keys in [
         [("year%3D2026/", "year%3D2026/a"), ("day=1/", "day%3D1/a")],
         [("a+b", "a+b"), ("a%2Bb", "a%2Bb")],

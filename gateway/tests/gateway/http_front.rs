@@ -1,6 +1,6 @@
-//! Tests the HTTP front end against the in-memory reference backend, with manually signed requests.
-//! Covers the requests that the front end must reject, and how it handles misbehaving clients and
-//! unreadable objects.
+//! Tests the HTTP front end against the in-memory `Model` backend, with requests that the tests
+//! sign themselves. Covers the requests that the front end must reject, and how it handles
+//! misbehaving clients and unreadable objects.
 
 use crate::support::client::{TestRequest, post_form_request, send};
 use crate::support::model::{COMPLETES_BEFORE_ABORT_SUFFIX, Model, READ_FAILS_SUFFIX};
@@ -366,7 +366,8 @@ async fn failed_bucket_delete_keeps_remaining_uploads() {
 #[tokio::test]
 async fn upload_listing_terminates_for_any_key() {
     let server = server_with_bucket().await;
-    // The third key sorts after the marker that the listing uses to skip past a common prefix.
+    // To skip a common prefix, the listing resumes from an internal marker that should sort after
+    // all keys with that prefix. The third key (two U+10FFFF characters) sorts after that marker.
     for key in ["a/1", "a/2", "a/%F4%8F%BF%BF%F4%8F%BF%BF", "b", "c/1"] {
         let create_response = TestRequest::new("POST", &format!("/photos/{key}?uploads"), ALICE)
             .send(server.address)
@@ -798,7 +799,8 @@ async fn new_users_get_immediate_access_to_own_buckets_only() {
         .send(server.address)
         .await;
     let error_code = |method, path: &str, user: (&str, &str)| {
-        // Object requests get a body, because an empty body would be sent without `Content-Length`.
+        // Give object requests a body, because an empty PUT would be sent without `Content-Length`
+        // and fail for that reason.
         let request =
             TestRequest::new(method, path, user).body(if path.ends_with("/k") { "x" } else { "" });
         let address = server.address;
@@ -959,7 +961,8 @@ fn crc32_base64(bytes: &[u8]) -> String {
     base64::engine::general_purpose::STANDARD.encode((value as u32).to_be_bytes())
 }
 
-/// Whether boto3 is installed. `./check` installs it; without it, the test is skipped.
+/// Whether boto3 is installed. `./check` installs it; without it, the tests that need it are
+/// skipped.
 pub fn has_boto3() -> bool {
     Command::new("python3")
         .args(["-c", "import boto3"])

@@ -189,8 +189,8 @@ async fn other_hosts_use_path_style() {
             StatusCode::NO_CONTENT
         );
     }
-    // If the host name contains a bucket that does not exist, the request must fail rather than
-    // return an empty listing.
+    // A virtual-hosted-style listing of a bucket that does not exist must fail. It must not be
+    // misread as ListBuckets, whose response would look like an empty listing.
     let list_response = send_to_host(&server, "typo.store.lan", "GET", "/?list-type=2", b"").await;
     assert_eq!(
         list_response.code(),
@@ -322,8 +322,8 @@ async fn bucket_is_taken_from_subdomain() {
     let missing_bucket_response =
         send_to_host(&server, "typo.s3.example.com", "GET", "/?list-type=2", b"").await;
     assert_eq!(missing_bucket_response.code(), "NoSuchBucket");
-    // Object requests need no configuration refresh, so they succeed while the metadata service is
-    // down.
+    // Virtual-hosted-style object requests must not trigger a configuration refresh. The mock's
+    // refresh fails from here on, and the requests still succeed.
     server.model.metadata_down.store(true, Ordering::Relaxed);
     assert_eq!(
         send_to_host(&server, bucket_host, "PUT", "/photo.jpg", b"x")
@@ -378,8 +378,8 @@ async fn bucket_that_shadows_gateway_host_is_rejected_or_can_be_deleted() {
             .status,
         StatusCode::OK
     );
-    // A bucket named `gw1` makes `gw1.store.lan` look like a bucket's host name. Such a bucket can
-    // still be created through another of the gateway's host names.
+    // A bucket named `gw1` makes `gw1.store.lan` look like a bucket's host name. Its creation was
+    // rejected above, but it can still be created through another of the gateway's host names.
     assert_eq!(
         send_to_host(&server, "localhost:9000", "PUT", "/gw1", b"")
             .await

@@ -43,7 +43,7 @@ async fn user_quotas_are_enforced_and_retention_changes_require_bypass() {
     cluster
         .run_command(ClusterCommand::ChangeIdentities { change })
         .await;
-    // User quotas apply only once the usage has been counted.
+    // Wait for the cluster's first usage count; user quotas are not enforced before it completes.
     let bucket_id = gateway
         .metadata()
         .config()

@@ -1,4 +1,5 @@
-//! Tests of requests that S3 accepts, but whose format s3s (the front end's S3 library) rejects.
+//! Tests requests that Amazon S3 accepts but s3s (the front end's S3 library) cannot parse. The
+//! front end must normalize them.
 
 use crate::support::client::{TestRequest, TestResponse, send};
 use crate::support::rdma_front::eventually;
@@ -197,7 +198,7 @@ async fn copy_with_normalized_date_header_respects_concurrency_limit() {
         TestRequest::new("PUT", destination, ALICE).header("x-amz-copy-source", "/photos/k")
     };
     let mut copy_tasks = JoinSet::new();
-    // These hanging copies use up the limit on concurrent copies.
+    // Start four copies that hang, to reach the limit on concurrent copies.
     for destination in ["/photos/1", "/photos/2", "/photos/3", "/photos/4"] {
         model.hang_next_write.store(true, Relaxed);
         let hanging_copy_request = copy_request(destination);
@@ -207,7 +208,8 @@ async fn copy_with_normalized_date_header_respects_concurrency_limit() {
     let copy_with_nonstandard_date = copy_request("/photos/odd")
         .header("x-amz-copy-source-if-modified-since", NONSTANDARD_DATES[0]);
     copy_tasks.spawn(async move { copy_with_nonstandard_date.send(address).await });
-    // A copy that bypassed the limit would finish before these requests do.
+    // Give the fifth copy time to run: if it bypassed the limit, it would finish before these
+    // requests do.
     for _ in 0..30 {
         send_ok(&server, TestRequest::new("HEAD", "/photos/k", ALICE)).await;
     }

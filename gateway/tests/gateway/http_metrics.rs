@@ -159,7 +159,8 @@ async fn each_request_is_counted_once_by_operation_and_status() {
     );
 }
 
-/// Starts a mock OpenTelemetry collector that forwards each request to a channel.
+/// Starts a mock OpenTelemetry collector. Returns its URL, and a channel that receives the raw text
+/// of each HTTP request.
 async fn start_mock_collector() -> (String, mpsc::UnboundedReceiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (url, (sender, export_requests)) = (

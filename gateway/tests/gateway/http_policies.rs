@@ -21,8 +21,8 @@ use tenfour_s3::HttpConfig;
 use tenfour_types::native::Precondition;
 use tenfour_types::{BucketName, Headers, Level};
 
-/// Stores a policy that denies an action on a bucket's objects. Validation is skipped, to mimic
-/// policies that earlier releases stored.
+/// Stores a policy that denies an action on a bucket's objects. It bypasses validation, so that
+/// tests can store invalid policies, as earlier releases could.
 async fn set_deny_policy(
     model: &Model,
     bucket: &str,

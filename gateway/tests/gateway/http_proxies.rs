@@ -1,4 +1,5 @@
-//! Client addresses behind load balancers, as seen by policies and the audit log.
+//! Tests which client address the policies and the audit log see when requests come through a load
+//! balancer.
 
 use crate::support::client::TestRequest;
 use crate::support::model::Model;
@@ -15,8 +16,8 @@ const RESTRICTIVE_POLICY: &str = r#"{"Version": "2012-10-17", "Statement": [
     {"Effect": "Deny", "Principal": "*", "Action": "s3:GetObject", "Resource": "arn:aws:s3:::photos/*", "Condition": {"Bool": {"aws:SecureTransport": "false"}}},
     {"Effect": "Deny", "Principal": "*", "Action": "s3:GetObject", "Resource": "arn:aws:s3:::photos/*", "Condition": {"NotIpAddress": {"aws:SourceIp": "203.0.113.0/24"}}}]}"#;
 
-/// Sends a GET with each set of forwarding headers, and returns the statuses and the audit log's
-/// source addresses.
+/// Sends one GET for each set of forwarding headers. Returns each response's status, and each GET's
+/// source address in the audit log.
 async fn get_via_proxies(
     proxies: TrustedProxies,
     forwarding_headers: &[&[(&str, &str)]],
@@ -97,8 +98,8 @@ async fn policies_and_audit_log_see_clients_behind_trusted_proxies() {
         sources,
         ["203.0.113.9", "192.0.2.1", "127.0.0.1", "203.0.113.9"]
     );
-    // If the proxy does not terminate TLS, the request counts as insecure. If the proxy is not
-    // trusted, the forwarding headers are ignored.
+    // If the proxies are not configured as terminating TLS, the request counts as insecure. In the
+    // case after that, the peer is not a trusted proxy, so its forwarding headers are ignored.
     let (statuses, sources) = get_via_proxies(
         TrustedProxies::new(&["127.0.0.1"], false).unwrap(),
         &forwarding_headers[..1],

@@ -1,4 +1,4 @@
-//! Bucket quotas over a real cluster, tested with boto3.
+//! Tests bucket quotas with boto3 against a real cluster.
 
 use crate::support::client::TestRequest;
 use crate::support::front::serve;
@@ -62,8 +62,8 @@ async fn bucket_quota_limits_uploads_copies_and_versions() {
         timeout(Duration::from_secs(60), wait_for_usage())
             .await
             .unwrap();
-        // No further setup is needed: a gateway divides the quota among the metadata groups on
-        // first use.
+        // Storing the quota document is enough: a gateway divides the quota among the metadata
+        // groups when it first enforces it.
         let change = BucketChange::Document {
             name: Quota::BUCKET_DOCUMENT.to_owned(),
             text: Some(quota.to_string()),

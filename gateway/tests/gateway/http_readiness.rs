@@ -31,8 +31,8 @@ async fn probe(address: SocketAddr, path: &str) -> (StatusCode, String) {
     (response.status, response.text())
 }
 
-/// Waits until the gateway reports that it is not ready because of `reason`. If `reason` is `None`,
-/// waits until it is ready. The health probe must succeed throughout.
+/// Polls the readiness probe until it fails with a message that contains `reason` or, if `reason`
+/// is `None`, until it succeeds. The health probe must succeed throughout.
 async fn wait_for_readiness(address: SocketAddr, reason: Option<&str>) {
     let started_at = Instant::now();
     loop {
@@ -66,7 +66,8 @@ async fn readiness_probe_reports_why_gateway_cannot_serve() {
     cluster.stop_node(1).await;
     cluster.stop_node(2).await;
     wait_for_readiness(address, Some("only 1 of 3 nodes are reachable")).await;
-    // Two of three nodes hold enough shards of an 8+4 stripe.
+    // With three nodes, stripes have 8 data and 4 parity shards, so any two nodes hold the 8 shards
+    // that are needed.
     cluster.start_node(1).await;
     wait_for_readiness(address, None).await;
     cluster.stop_metadata().await;

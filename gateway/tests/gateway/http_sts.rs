@@ -1,5 +1,5 @@
-//! Tests of temporary credentials against a real cluster, with boto3 and the AWS CLI, and over
-//! RDMA.
+//! Tests temporary credentials against a real cluster: over HTTP with boto3 and the AWS CLI, and
+//! over RDMA with the native client.
 
 use crate::support::client::TestRequest;
 use crate::support::front::serve;
@@ -59,7 +59,8 @@ async fn rotate_session_secret(cluster: &Cluster, config: &Config, secret_byte: 
         .await;
 }
 
-/// Issues temporary credentials for Alice: access key, secret key and token.
+/// Issues temporary credentials for Alice, and returns the access key, secret key and session
+/// token.
 fn issue_credentials(config: &Config, name: &str, lifetime: Duration) -> (String, String, String) {
     let keyring = sessions::session_keyring(config).unwrap();
     let now_s = now_ms() / 1000;

@@ -16,7 +16,7 @@ async fn server_with_bucket() -> ModelServer {
 }
 
 /// Starts a server with a bucket-wide lifecycle rule. The rule's id contains characters that are
-/// invalid in headers.
+/// invalid in HTTP headers.
 async fn server_with_lifecycle_rule(action: &str) -> ModelServer {
     let server = server_with_bucket().await;
     let rule = format!("<ID>a \"b\"\nä</ID><Filter/><Status>Enabled</Status>{action}");

@@ -99,7 +99,8 @@ async fn versioning_matches_s3_for_boto3() {
     http_gateway.stop().await;
 }
 
-/// Gateways cache bucket settings, and learn of a change from the next metadata response.
+/// Gateways cache bucket settings, and learn of a change from the next metadata response. Each
+/// check uses a new bucket, so that the second gateway's cache is stale for it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gateway_with_stale_settings_serves_versions() {
     let cluster = Cluster::start(14, 1).await;

@@ -1,5 +1,5 @@
-//! Tests that XML requests and responses, copy sources and client checksums are never
-//! misinterpreted.
+//! Tests XML parsing and escaping, the decoding of copy sources, and the verification of client
+//! checksums.
 
 use crate::support::client::{TestRequest, TestResponse};
 use crate::support::{ALICE, ModelServer};
@@ -51,8 +51,9 @@ fn percent_decode(text: &str) -> String {
     String::from_utf8(bytes).unwrap()
 }
 
-/// Extracts the keys from a response as an XML 1.0 parser would, or returns that parser's error.
-/// With `allows_any_reference`, character references to any character are accepted.
+/// Extracts the object keys from a response as an XML 1.0 parser would, or returns that parser's
+/// error. With `allows_any_reference`, character references may also name characters that XML 1.0
+/// forbids.
 fn parse_keys(xml: &str, allows_any_reference: bool) -> Result<Vec<String>, String> {
     let check_character = |character: char| match character {
         '\t' | '\n' | '\r' | ' '..='\u{fffd}' | '\u{10000}'.. => Ok(character),
@@ -435,7 +436,8 @@ async fn checksums_of_all_kinds_are_verified() {
             "BadDigest",
             "{kind}"
         );
-        // These requests carry no object data to verify the checksum against.
+        // These requests carry no object data, so a checksum header of this algorithm cannot be
+        // verified and must be rejected.
         let copy_request =
             TestRequest::new("PUT", "/photos/copy", ALICE).header("x-amz-copy-source", "/photos/k");
         let complete_request = TestRequest::new(

@@ -1,5 +1,5 @@
-//! Tests SDK calls over RDMA against the in-memory reference backend: connection loss, gateway
-//! shutdown and unknown outcomes.
+//! Tests native client calls over RDMA against the in-memory `Model` backend: connection loss,
+//! gateway shutdown, and writes whose outcome is unknown.
 
 use crate::native_front::{ALICE, PROVIDERS, model_with_bucket, store};
 use crate::support::rdma_front::{self, RdmaTestServer, eventually};
@@ -111,7 +111,8 @@ async fn reads_survive_connection_loss() {
     rdma_server.stop().await;
 }
 
-/// A request in progress continues on the stopping gateway until the client disconnects.
+/// New requests fail over to the second gateway. A request that is already in progress stays on the
+/// stopping gateway until the client disconnects.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_fails_over_from_stopping_gateway() {
     use std::sync::atomic::Ordering::Relaxed;

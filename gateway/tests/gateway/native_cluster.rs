@@ -1,5 +1,5 @@
-//! Tests the SDK over RDMA against an in-process gateway, nodes and metadata replicas, and reads
-//! the same objects over HTTP.
+//! Tests the native client over RDMA against an in-process gateway, nodes and metadata replicas,
+//! and reads the same objects over HTTP.
 
 use crate::support::client::TestRequest;
 use crate::support::front::bind_http;
@@ -213,7 +213,7 @@ async fn objects_of_every_size_round_trip_in_all_modes() {
 }
 
 /// Transfers must work with caller-provided buffers, even if the objects are far larger than the
-/// client's pool.
+/// client's buffer pool. Over shared memory and TCP, the bytes are copied through that pool.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn caller_memory_is_used_in_place() {
     let fixture = ClusterFixture::start().await;
@@ -298,8 +298,8 @@ async fn caller_memory_is_used_in_place() {
     fixture.stop().await;
 }
 
-/// Returns the number of pool bytes that a newly started gateway reserves. An idle gateway that
-/// uses more has leaked memory.
+/// Returns the number of buffer pool bytes that a newly started gateway reserves. An idle gateway
+/// that uses more has leaked memory.
 async fn baseline_reserved_bytes(fixture: &ClusterFixture) -> usize {
     let new_gateway = fixture.cluster.gateway().await;
     let reserved_bytes = fixture.cluster.gateway_config().pool_bytes - new_gateway.free_bytes();
@@ -575,8 +575,8 @@ async fn listings_stream_and_uploads_complete() {
             Some("InvalidArgument")
         );
     }
-    // Upload the parts in all PUT modes and over both providers. Also send a part list that is too
-    // long for one message.
+    // Upload the parts in all PUT modes, over both shared memory and TCP. Also send a part list
+    // that is too long for one message.
     let upload_id = client
         .create_upload("bucket", "big", &Headers::default(), None)
         .await

@@ -1,7 +1,9 @@
-//! Tests direct reads with the SDK, against an in-process gateway, nodes and metadata replica.
+//! Tests direct reads, in which nodes write object data straight into the client's buffer, against
+//! an in-process gateway, nodes and metadata replica.
 //!
-//! On a loaded machine, a slow connection attempt or delivery makes the gateway send a chunk. The
-//! gateway here therefore does not hedge by default, and reads with exact counts are retried.
+//! If a node is slow to connect or to deliver a chunk, as can happen on a loaded machine, the
+//! gateway sends that chunk itself. These tests therefore default to a very long hedge delay, and
+//! repeat any read whose byte counters must match exactly.
 
 use crate::native_cluster::buffer_with;
 use crate::support::harness::{Cluster, pattern, put};
@@ -36,7 +38,8 @@ struct Fixture {
     content: Vec<u8>,
 }
 
-/// Opens a node's client listeners: on a socket, on TCP, and on the RDMA device if there is one.
+/// Configures the endpoints on which a node accepts clients: shared memory, TCP, and the RDMA
+/// device if there is one.
 fn listen_for_clients(config: &mut NodeConfig) {
     let socket = config.disks[0]
         .dir
@@ -86,8 +89,8 @@ impl Fixture {
             .unwrap();
     }
 
-    /// Reads a range into a longer buffer, and checks all of its bytes. Returns the buffer, and
-    /// whether the read was direct.
+    /// Reads a range into an oversized buffer. Checks the data, and that the rest of the buffer is
+    /// untouched. Returns the buffer, and whether the read was direct.
     async fn read(&self, client: &Client, key: &str, start: usize, end: usize) -> (Buffer, bool) {
         let mut buffer = client.buffer(end - start + MIB).await.unwrap();
         buffer.fill(MARKER);
@@ -110,8 +113,8 @@ impl Fixture {
         self.read(client, key, 0, OBJECT_BYTES).await.1
     }
 
-    /// Returns whether the gateway chooses a direct read for the whole object, regardless of who
-    /// then sends the chunks.
+    /// Reads the whole object, and returns whether the gateway chose a direct read, even if it then
+    /// had to send some chunks itself.
     async fn starts_direct_read(&self, client: &Client, key: &str) -> bool {
         let direct_reads = &self.gateway.counters().direct_reads;
         let count_before = count(direct_reads);
@@ -119,15 +122,16 @@ impl Fixture {
         count(direct_reads) > count_before
     }
 
-    /// Returns the bytes that nodes have written to clients, and those that have passed through
-    /// the gateway.
+    /// Returns the number of bytes that nodes have written directly to clients, and the number that
+    /// the gateway has fetched from nodes.
     fn traffic(&self) -> (usize, usize) {
         let counters = self.gateway.counters();
         let fetched_bytes = &counters.traffic.get(Provider::Shm).fetched_bytes;
         (count(&counters.direct_bytes), count(fetched_bytes))
     }
 
-    /// Reads a range until nodes deliver exactly its bytes, and none passes through the gateway.
+    /// Repeats a read until nodes deliver the whole range directly, with no bytes passing through
+    /// the gateway.
     async fn read_from_nodes(&self, client: &Client, start: usize, end: usize) {
         retry_until("nodes deliver the whole range", async || {
             let (direct_bytes, gateway_bytes) = self.traffic();
@@ -185,7 +189,8 @@ async fn assert_nodes_deliver_all_ranges(fixture: &Fixture, provider: Provider) 
     }
 }
 
-/// A disk responds long after the gateway has given up on it, and the call has returned.
+/// Asserts that a node cannot write to the client's buffer if its disk responds after the gateway
+/// has given up on it and the call has returned.
 async fn assert_late_node_cannot_write(fixture: &Fixture, provider: Provider) {
     let (client, late_node) = (fixture.client(provider).await, fixture.first_node().await);
     let read_delay = scaled(Duration::from_millis(1500));
@@ -211,7 +216,8 @@ fn hedge_early(config: &mut GatewayConfig) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_deliver_exactly_the_requested_bytes() {
-    // The window is not a multiple of the shard size, so it divides shards.
+    // The second `window_bytes` is not a multiple of the shard size, so some shards are split
+    // between two windows.
     for (node_count, window_bytes) in [(14, 32 << 20), (3, 1_500_000)] {
         let configure =
             |config: &mut GatewayConfig| config.direct_reads.window_bytes = window_bytes;
@@ -375,7 +381,8 @@ async fn client_that_cannot_reach_the_nodes_falls_back() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_are_not_direct_if_most_nodes_have_no_client_listener() {
-    // At least one of these five nodes holds data of each stripe, and at least five others do.
+    // Only five of the 14 nodes accept clients. Of each stripe's ten data shards, between one and
+    // five are on those nodes.
     let configure_node = |config: &mut NodeConfig| {
         if config.node.0 < 5 {
             listen_for_clients(config);

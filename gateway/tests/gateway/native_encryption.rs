@@ -1,5 +1,5 @@
-//! Tests S3 over RDMA on an untrusted network: what an attacker between client and gateway can read
-//! or do when the transport is TCP.
+//! Tests wire encryption of the native protocol (S3 over RDMA), mostly over TCP: what an attacker
+//! between the client and the gateway can read or do.
 
 #[path = "../../../rdma/tests/rdma/recorder.rs"]
 mod recorder;
@@ -41,8 +41,8 @@ async fn data_and_object_keys_are_encrypted_on_the_wire() {
         ))
         .await
         .unwrap();
-        // The small PUT is sent inline in a request slot. The gateway fetches the large one from
-        // the client's memory with an RDMA READ.
+        // The client writes the small PUT's data into a request slot (a buffer in the gateway's
+        // memory). The gateway fetches the large one from the client's memory with an RDMA READ.
         for size in [2_000, data.len()] {
             store(&client, key, &data[..size]).await.unwrap();
             let destination = client.buffer(size).await.unwrap();
@@ -82,7 +82,8 @@ async fn customer_key_forces_encryption_on_loopback() {
         ..single_attempt_config(Endpoint::Tcp(recorder.address), Auto)
     });
     let client = client.await.unwrap();
-    // The PUT sends the customer key in a request slot, and the HEAD sends it in a message.
+    // Cover both ways in which a customer key travels: the PUT writes it into a request slot, and
+    // the HEAD sends it in a message.
     store(&client, "k", b"hello").await.unwrap();
     client
         .head_object("photos", "k", &GetOptions::default())
@@ -201,8 +202,8 @@ async fn either_side_can_require_encryption() {
     rdma_server.stop().await;
 }
 
-/// Starts a man-in-the-middle proxy. The handshake key for gateway connections is public, so the
-/// proxy can open one encrypted connection to the client and another to the gateway, and relay
+/// Starts a man-in-the-middle proxy. The handshake key for client connections is public, so the
+/// proxy can accept an encrypted connection from the client, open another to the gateway, and relay
 /// messages between them.
 async fn start_reencrypting_proxy(
     gateway_endpoint: Endpoint,

@@ -1,5 +1,5 @@
-//! Tests logins, framing and memory safety of S3 over RDMA. The backend is the in-memory reference
-//! model, and low-level test clients (`RawClient`) deliberately violate the protocol.
+//! Tests logins, framing and memory safety of S3 over RDMA, against the in-memory `Model` backend.
+//! Low-level test clients (`RawClient`) deliberately violate the protocol.
 
 use crate::support::model::{Model, WRITE_TIMES_OUT_SUFFIX};
 use crate::support::rdma_front::{
@@ -26,7 +26,8 @@ use tokio::time::timeout;
 pub const ALICE: (&str, &str) = ("ALICE", "alice-secret-key");
 const BOB: (&str, &str) = ("BOB", "bob-secret-key");
 pub const PROVIDERS: [Provider; 2] = [Provider::Shm, Provider::Tcp];
-/// Environment variable that passes the gateway's endpoint to the child process that runs `victim`.
+/// Environment variable that passes the gateway's endpoint to the child process that
+/// `kill_client_mid_put` starts.
 const VICTIM_ENDPOINT_VAR: &str = "TENFOUR_NATIVE_VICTIM";
 
 pub async fn model_with_bucket() -> Model {
@@ -147,7 +148,7 @@ async fn login_requires_secret_key_and_failures_are_indistinguishable() {
                 "{date}"
             );
         }
-        // A recorded login is valid only on the connection for which it was computed.
+        // A login message cannot be replayed on another connection.
         let date = current_utc_date();
         let (first_connection, client_greeting, server_greeting) =
             connect_unauthenticated(&domain, &rdma_server.endpoint(provider)).await;
@@ -317,7 +318,7 @@ async fn tampered_or_out_of_sequence_frame_ends_session() {
         raw_client
             .assert_frame_causes_disconnect(second_frame)
             .await;
-        // A reply frame that the client sends back to the gateway.
+        // The gateway's own reply frame, reflected back to it.
         let mut raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         let mut reflecting_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         reflecting_client
@@ -338,7 +339,8 @@ async fn tampered_or_out_of_sequence_frame_ends_session() {
             request: request("k", head_operation()),
         });
         raw_client.assert_frame_causes_disconnect(frame).await;
-        // A message with trailing bytes, and an undecodable one.
+        // A frame with a trailing byte, and a correctly signed frame whose message cannot be
+        // decoded.
         let mut raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         let mut frame = raw_client.build_frame(&ToGateway::Request {
             id: 1,
@@ -438,7 +440,8 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
             let _ = raw_client.connection.send(frame.into()).await;
         }
         raw_client.assert_disconnected().await;
-        // Write to a slot twice. The first write revokes the slot's access grant.
+        // Write to a request slot twice. The gateway revokes the client's access to the slot after
+        // the first write.
         let mut raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         let slot = raw_client.welcome.slots[0];
         let contents = build_slot_contents(
@@ -474,7 +477,7 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
             "the old grant should be revoked"
         );
         raw_client.assert_disconnected().await;
-        // Send an RDMA immediate value that refers to a nonexistent slot. Then, on a new
+        // Send an RDMA WRITE whose immediate value names a nonexistent request slot. Then, on a new
         // connection, write a request with a truncated body into a slot.
         let raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         let zeros = raw_client.frozen_buffer(&[0; 64]).await;
@@ -595,7 +598,8 @@ async fn assert_users_are_isolated(providers: &[Provider]) {
             store(&bob_client, "his", b"x").await.unwrap_err().code(),
             Some("AccessDenied")
         );
-        // A slot's remote key is invalid on any other connection, even one of the same user.
+        // A request slot's remote key is invalid on any other connection, even one of the same
+        // user.
         let victim_client = RawClient::log_in(&rdma_server.endpoint(provider), ALICE)
             .await
             .unwrap();
@@ -638,8 +642,8 @@ async fn users_cannot_access_each_others_objects_or_memory() {
     assert_users_are_isolated(&PROVIDERS).await;
 }
 
-/// Asserts that RDMA WRITEs to a slot's address with random remote keys are denied. Each attempt
-/// logs in first, because the gateway grants no memory before the login.
+/// Asserts that RDMA WRITEs to a request slot's address with random remote keys are denied. Each
+/// attempt logs in first, because the gateway exposes no memory to a client before its login.
 async fn assert_random_keys_denied(providers: &[Provider], attempt_count: usize) {
     let rdma_server = RdmaTestServer::start(model_with_bucket().await, |config| {
         config.max_connections = 400;
@@ -758,8 +762,9 @@ async fn revoked_user_is_disconnected_within_a_second() {
     }
 }
 
-/// Asserts that the gateway zeroes buffers before granting them. Otherwise, a client that writes
-/// fewer bytes than it declared could read or store an earlier client's data.
+/// Asserts that the gateway zeroes a buffer before it lets a client write to it. Otherwise, a
+/// client that writes fewer bytes than it declared could store, and then read, an earlier client's
+/// data.
 async fn assert_granted_memory_zeroed(providers: &[Provider]) {
     let rdma_server = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
     for &provider in providers {
@@ -820,8 +825,9 @@ async fn assert_granted_memory_zeroed(providers: &[Provider]) {
             ),
             "{reply:?}"
         );
-        // Send an inline PUT without writing its declared body. The gateway is notified by an RDMA
-        // WRITE with an immediate value, so aim that write at the unused end of the slot.
+        // Send an inline PUT without writing its declared body. Only an RDMA WRITE with immediate
+        // notifies the gateway. Direct it at the slot's unused end, so that the body stays
+        // unwritten.
         let slot = raw_client.welcome.slots[0].remote;
         let contents = build_slot_contents(
             &mut raw_client,
@@ -883,8 +889,8 @@ async fn granted_memory_is_zeroed() {
     assert_granted_memory_zeroed(&PROVIDERS).await;
 }
 
-/// Starts a proxy that forwards the client's first `ungated_bytes`, and holds back the rest until
-/// the caller sends on the returned channel.
+/// Starts a proxy that forwards the first `ungated_bytes` bytes from the client, and holds back the
+/// rest until the caller signals the returned channel.
 async fn start_gated_proxy(
     gateway_endpoint: &Endpoint,
     ungated_bytes: u64,
@@ -948,7 +954,8 @@ async fn failed_pull_put_replies_only_after_its_rdma_reads_finish() {
     rdma_server.stop().await;
 }
 
-/// Entry point of the child process that is killed mid-PUT; not a test by itself.
+/// Not a test: the entry point of the child process that `kill_client_mid_put` starts. It sends the
+/// first chunk of a PUT, and then waits to be killed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn victim() {
     let Ok(endpoint) = std::env::var(VICTIM_ENDPOINT_VAR) else {

@@ -1,4 +1,6 @@
-//! Tests open objects and one-sided reads through the SDK, against an in-process cluster.
+//! Tests the native client's object handles and one-sided reads, against an in-process cluster. For
+//! one-sided reads, the gateway loads a copy of the object into its memory, and the client reads
+//! that copy directly.
 
 use crate::support::client::TestRequest;
 use crate::support::front::bind_http;
@@ -94,7 +96,8 @@ impl Fixture {
         select(&self.gateway.counters().handles).load(Relaxed)
     }
 
-    /// Waits until the stripes hold exactly this much object data.
+    /// Waits until the live (not yet released) object data in all stripes totals exactly
+    /// `expected_bytes`.
     async fn wait_for_live_bytes(&self, expected_bytes: usize) {
         let deadline = Instant::now() + Duration::from_secs(60);
         loop {
@@ -113,7 +116,8 @@ impl Fixture {
         assert!(response.status.is_success(), "{}", response.text());
     }
 
-    /// Lets alice read the keys that match `resource`, under a policy condition.
+    /// Lets Alice read the keys that match `resource`. `condition` is either empty or a `Condition`
+    /// member of the policy statement, with a leading comma.
     async fn allow_alice(&self, resource: &str, condition: &str) {
         let policy = format!(
             r#"{{"Version":"2012-10-17","Statement":[{{"Effect":"Allow","Action":"s3:GetObject",
@@ -189,7 +193,8 @@ async fn handles_keep_their_version_until_they_are_closed() {
         let deletion = client.delete_object("bucket", handles[0].key(), &Precondition::None);
         deletion.await.unwrap();
     }
-    // The second versions have no handles, so they are released although they were deleted later.
+    // The newer version of each key has no handles, so its data is released. The older versions
+    // stay pinned by their handles.
     let open_bytes = objects.iter().map(|(_, content)| content.len()).sum();
     fixture.wait_for_live_bytes(open_bytes).await;
     let lookup_count = || fixture.gateway.counters().lookup.count.load(Relaxed);
@@ -294,7 +299,7 @@ async fn handles_are_revoked_within_a_second_of_losing_permission() {
         .await;
     let condition = r#","Condition":{"StringEquals":{"s3:ExistingObjectTag/shared":"yes"}}"#;
     fixture.allow_alice("*", condition).await;
-    // More handles than the gateway's background review covers in a second.
+    // Open more handles than the gateway's background permission check can cover in a second.
     let (keys, options) = (vec!["revoked"; 4000], OpenOptions::default());
     let results = client.open_many("bucket", &keys, &options).await;
     let mut handles: Vec<_> = results.into_iter().map(Result::unwrap).collect();
@@ -317,7 +322,8 @@ async fn handles_are_revoked_within_a_second_of_losing_permission() {
     }
     client.disconnect().await;
 
-    // Without the metadata service, the tags are unknown, so nothing may be read.
+    // While the metadata service is down, the gateway cannot check the object's tags, so reads must
+    // not succeed.
     fixture
         .put_over_http("/bucket/revoked?tagging", tagging("yes"))
         .await;
@@ -372,7 +378,8 @@ async fn limits_apply_to_each_user_and_end_with_the_session() {
         .collect();
     assert_eq!(codes, [Some("NoSuchKey"), None, Some("TooManyHandles")]);
 
-    // Root holds more memory than alice needs, so its copy is evicted.
+    // Root's in-memory copy is larger than the one that Alice needs, so the gateway evicts it to
+    // load hers.
     let alice = fixture.server.client(Provider::Shm, ALICE).await;
     let alices_handle = open(&alice, "small", true).await;
     assert_eq!(alices_handle.mode(), ReadMode::Mapped);
@@ -385,7 +392,7 @@ async fn limits_apply_to_each_user_and_end_with_the_session() {
     assert_eq!(fixture.counter(|counters| &counters.declined_loads), 2);
     assert_eq!(fixture.counter(|counters| &counters.evictions), 1);
 
-    // Once there is memory again, reading reloads the copy.
+    // Once Alice's memory is free, reading root's handle makes the gateway load its copy again.
     alices_handle.close().await;
     assert_reads(&large, &large_content).await;
     let reload = async {

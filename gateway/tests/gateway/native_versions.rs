@@ -1,4 +1,4 @@
-//! Tests object versioning with the SDK, over RDMA and HTTP, against a real gateway.
+//! Tests object versioning with the native client, over RDMA and HTTP, against a real gateway.
 
 use crate::native_cluster::{ClusterFixture, buffer_with};
 use crate::support::client::TestRequest;

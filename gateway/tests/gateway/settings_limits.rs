@@ -10,7 +10,8 @@ use tenfour_metadata_client::api::{ClusterCommand, User};
 const ROOT: (&str, &str) = ("root", "secret");
 const TEAM: (&str, &str) = ("team", "team-secret");
 
-/// Puts 1,000 lifecycle rules, each with a prefix of about `prefix_bytes` bytes.
+/// Sends a PutBucketLifecycleConfiguration with 1,000 rules, each with a prefix of about
+/// `prefix_bytes` bytes.
 async fn put_lifecycle_rules(
     address: SocketAddr,
     bucket: &str,

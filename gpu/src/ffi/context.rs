@@ -1,7 +1,7 @@
 //! A device's primary context, shared by the whole process, and the kernels loaded into it.
 //!
-//! The bundled PTX supports sm_80 and later. If the driver does not support the PTX version, the
-//! source is compiled at run time, provided that NVRTC is installed.
+//! The bundled PTX supports compute capability 8.0 (sm_80) and later. If the driver rejects the
+//! PTX, the CUDA source is compiled at run time, provided that NVRTC is installed.
 //!
 //! Invariant: a context outlives everything that was created in it.
 
@@ -24,11 +24,13 @@ pub(crate) struct Context {
 
 // SAFETY: driver handles may be used from any thread.
 unsafe impl Send for Context {}
-// SAFETY: as above; the driver synchronises internally.
+// SAFETY: driver handles may be used from several threads at once; the driver synchronises
+// internally.
 unsafe impl Sync for Context {}
 
 impl Context {
-    /// Retains the primary context of a device. The driver must be present.
+    /// Retains the primary context of the device with this ordinal. The caller must have checked
+    /// that the CUDA driver is installed.
     pub(crate) fn open(ordinal: i32) -> Result<Arc<Self>, DeviceError> {
         result::init().with_call_name("cuInit")?;
         let device = result::device::get(ordinal).with_call_name("cuDeviceGet")?;
@@ -38,8 +40,8 @@ impl Context {
         Ok(Arc::new(Self { device, context }))
     }
 
-    /// Makes the context current on the calling thread, which must be a thread that this crate
-    /// created.
+    /// Makes the context current on the calling thread, and does not restore the previous one. Call
+    /// this only on threads that this crate created; other threads use `enter_scoped`.
     pub(crate) fn make_current(&self) -> Result<(), DeviceError> {
         // SAFETY: the context is retained for the lifetime of `self`.
         unsafe { result::ctx::set_current(self.context) }.with_call_name("cuCtxSetCurrent")
@@ -58,8 +60,8 @@ impl Context {
             .with_call_name("cuDeviceGetAttribute")
     }
 
-    /// Whether memory that belongs to `context` can be used in this context. Memory from a CUDA
-    /// memory pool has a null `context`, and is always accepted.
+    /// Whether memory that belongs to the given context can be used in this context. Memory from a
+    /// CUDA memory pool has a null context, and is always accepted.
     pub(super) fn matches(&self, context: sys::CUcontext) -> bool {
         context.is_null() || context == self.context
     }
@@ -97,7 +99,8 @@ pub(super) struct LoadedModule {
 
 // SAFETY: driver handles may be used from any thread.
 unsafe impl Send for LoadedModule {}
-// SAFETY: as above; the driver synchronises internally.
+// SAFETY: driver handles may be used from several threads at once; the driver synchronises
+// internally.
 unsafe impl Sync for LoadedModule {}
 
 impl LoadedModule {
@@ -122,8 +125,8 @@ impl Drop for LoadedModule {
         let Ok(_context_guard) = self.context.enter_scoped() else {
             return;
         };
-        // SAFETY: the module was loaded in `new`, and its function handles are always stored
-        // together with the module, so none outlives it.
+        // SAFETY: the module was loaded in `new`. No function handle outlives it, because every
+        // holder of such a handle also holds the module.
         let _ = unsafe { result::module::unload(self.module) };
     }
 }

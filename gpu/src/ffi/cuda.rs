@@ -1,5 +1,5 @@
-//! A CUDA device as a [`Device`]. Each lane has its own CUDA stream, so that copying in, computing
-//! and copying out overlap.
+//! Implements [`Device`] with CUDA. Each lane has its own CUDA stream, so that the copies and
+//! kernels of different batches overlap.
 
 use std::sync::Arc;
 
@@ -60,7 +60,8 @@ impl Slot for CudaSlot {
 impl Drop for CudaSlot {
     fn drop(&mut self) {
         let _ = self.module.make_current();
-        // SAFETY: allocated in `allocate_slot`; a slot is dropped only when no batch holds it.
+        // SAFETY: the memory was allocated in `allocate_slot`, and a slot is dropped only when no
+        // batch uses it.
         let _ = unsafe { result::free_sync(self.device_address) };
     }
 }
@@ -154,8 +155,8 @@ fn copy_sources_to_device(stream: &Stream, job: &mut Job<CudaSlot>) -> Result<()
             }
         };
         // SAFETY: the source is valid for this length, because it lies in the slot or is a whole
-        // registered shard. Both kinds of memory are pinned, so the driver can still read them
-        // after the caller has stopped waiting.
+        // registered shard. Both kinds of memory are pinned, so the asynchronous copy stays safe
+        // even if the caller times out and returns first.
         unsafe { stream.copy_to_device(destination, source_ptr, shard_count * *shard_bytes)? };
         index += shard_count;
     }

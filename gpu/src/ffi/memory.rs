@@ -68,7 +68,7 @@ impl Deref for PinnedMemory {
 
 impl DerefMut for PinnedMemory {
     fn deref_mut(&mut self) -> &mut [u8] {
-        // SAFETY: as above, and `self` is borrowed exclusively.
+        // SAFETY: as in `deref`; in addition, `self` is borrowed exclusively.
         unsafe { slice::from_raw_parts_mut(self.start.as_ptr(), self.bytes) }
     }
 }
@@ -89,7 +89,8 @@ impl fmt::Debug for PinnedMemory {
     }
 }
 
-/// A host memory registration, and the owner that keeps the memory mapped.
+/// A range of host memory that is registered with the driver, and is unregistered on drop. `_owner`
+/// keeps the range mapped until then.
 struct HostRegistration {
     module: Arc<Module>,
     start: usize,
@@ -108,9 +109,9 @@ impl Drop for HostRegistration {
 /// Pins a range of this process's memory, so that the device can read it without a staging copy.
 /// The range stays pinned for as long as it is in `registrations`.
 ///
-/// The driver rejects a range that is not mapped, and `owner` must keep the range mapped
-/// afterwards. If the range is unmapped while it is registered, its old pages stay pinned. The
-/// device would then read stale data, and its output would fail verification.
+/// The driver rejects a range that is not mapped. `owner` must keep the range mapped while it is
+/// registered. Otherwise the old pages would stay pinned, the device would read stale data from
+/// them, and its output would fail verification.
 pub(crate) fn register(
     module: &Arc<Module>,
     registrations: &Registrations,
@@ -202,7 +203,7 @@ impl DeviceMemory {
         self.bytes
     }
 
-    /// Copies `from` to the start of the memory.
+    /// Copies the host bytes `from` to the start of the device memory, and waits for the copy.
     pub fn write(&mut self, from: &[u8]) -> Result<(), DeviceError> {
         self.check_capacity(from.len())?;
         // SAFETY: both ranges stay valid for `from.len()` bytes until the wait below returns, and
@@ -234,8 +235,8 @@ impl DeviceMemory {
         }
     }
 
-    /// Computes the parity of the first `stripes` stripes. Blocks the calling thread until the
-    /// kernel finishes or times out.
+    /// Computes the parity of the stripes at the start of the memory; `stripes` is their count.
+    /// Blocks the calling thread until the kernel finishes or times out.
     pub fn encode(&mut self, stripes: usize, shard_bytes: usize) -> Result<(), DeviceError> {
         self.launch(stripes, shard_bytes, &Work::encode())?;
         self.finish()
@@ -298,8 +299,8 @@ impl DeviceMemory {
         unsafe { self.stream.launch(&self.module, work, &stripes) }
     }
 
-    /// Launches a copy of the first `bytes` bytes to the next `bytes` bytes. Used to measure peak
-    /// memory bandwidth.
+    /// Starts copying the range `0..bytes` to `bytes..2 * bytes`, without waiting. Used to measure
+    /// peak memory bandwidth.
     pub(crate) fn launch_copy(&mut self, bytes: usize) -> Result<(), DeviceError> {
         self.check_capacity(bytes.saturating_mul(2))?;
         // SAFETY: both ranges are within this memory.

@@ -28,11 +28,13 @@ pub struct Module {
 
 // SAFETY: driver handles may be used from any thread.
 unsafe impl Send for Module {}
-// SAFETY: as above; the driver synchronises internally.
+// SAFETY: driver handles may be used from several threads at once; the driver synchronises
+// internally.
 unsafe impl Sync for Module {}
 
 impl Module {
-    /// Loads the kernels on a device. The driver must be present.
+    /// Loads the kernels on the device with this ordinal. The caller must have checked that the
+    /// CUDA driver is installed.
     pub(crate) fn open(ordinal: i32) -> Result<Arc<Self>, DeviceError> {
         let context = Context::open(ordinal)?;
         let name = result::device::get_name(context.device).with_call_name("cuDeviceGetName")?;
@@ -108,8 +110,9 @@ impl Stream {
     }
 
     /// # Safety
-    /// As for [`Stream::copy_to_device`], in the other direction: the driver may write to
-    /// `destination` until the copy completes.
+    /// `destination` must point to `bytes` bytes of host memory that stay writable until the copy
+    /// completes. `source` must point to `bytes` bytes of device memory. Nothing else may use
+    /// either range meanwhile.
     pub(crate) unsafe fn copy_to_host(
         &self,
         destination: *mut u8,
@@ -161,13 +164,14 @@ impl Stream {
             } else {
                 &mut all_parameters[..]
             };
-            // SAFETY: the parameters match the kernel; the caller guarantees the rest.
+            // SAFETY: the parameters match the kernel's signature, and the caller guarantees that
+            // the stripes are valid device memory.
             unsafe { self.launch_function(function, (block_count, stripes), parameters)? };
         }
         Ok(())
     }
 
-    /// Launches a kernel on a grid of blocks.
+    /// Launches a kernel on a grid of CUDA thread blocks.
     ///
     /// # Safety
     /// `function` must belong to this stream's context, and `parameters` must match its signature.

@@ -1,8 +1,9 @@
 //! A [`Device`] for tests that runs `kernel/code.cu` on the CPU, compiled by the local C++
 //! compiler.
 //!
-//! The compiler runs on first use, so that building the crate does not need a C++ compiler. Without
-//! a compiler, the tests fail if `CI` is set, and are otherwise skipped with a message.
+//! The kernels are compiled on first use, so that building the crate does not need a C++ compiler.
+//! If there is no compiler, the tests fail when the environment variable `CI` is set, and are
+//! skipped with a message otherwise.
 
 use std::ffi::c_void;
 use std::path::Path;
@@ -85,7 +86,7 @@ fn load_kernels(dir: tempfile::TempDir) -> HostKernels {
     }))
 }
 
-/// A mock device that computes synchronously on the CPU, in `launch`.
+/// A mock device that runs the kernels on the CPU. The work is complete when `launch` returns.
 #[derive(Debug)]
 pub(crate) struct HostDevice {
     kernels: HostKernels,

@@ -1,8 +1,8 @@
 //! Detects the driver, its version and its devices, without creating a context.
 //!
-//! Invariant: this module's functions may be called only after [`driver_is_present`] has returned
-//! `true`. The two `*_is_present` checks are exempt. If the driver's library is missing, the CUDA
-//! bindings panic, and the caller has to catch the panic.
+//! Invariant: except for the two `*_is_present` checks, this module's functions may be called only
+//! after [`driver_is_present`] has returned `true`. The CUDA bindings panic if the driver's library
+//! is missing, so callers must also catch panics.
 
 use cudarc::driver::{result, sys};
 
@@ -29,14 +29,14 @@ pub(crate) fn driver_is_present() -> bool {
     unsafe { sys::is_culib_present() }
 }
 
-/// Whether the run-time compiler's library can be loaded.
+/// Whether NVRTC, CUDA's run-time compiler, can be loaded.
 pub(crate) fn compiler_is_present() -> bool {
     // SAFETY: this loads libnvrtc if it is installed. The library's initialisers are safe to run at
     // any time.
     unsafe { cudarc::nvrtc::sys::is_culib_present() }
 }
 
-/// Returns the CUDA version that the driver supports.
+/// Returns the CUDA version that the driver supports, as `(major, minor)`.
 pub(crate) fn driver_version() -> Result<(i32, i32), DeviceError> {
     result::init().with_call_name("cuInit")?;
     let mut version = 0;

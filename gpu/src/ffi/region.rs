@@ -1,11 +1,11 @@
-//! CUDA device memory that is allocated by the application, such as a training job's tensors.
+//! Access to CUDA device memory that the application has allocated, such as a training job's
+//! tensors. A *region* ([`CudaRegion`]) is a validated range of such memory.
 //!
 //! Addresses are validated with the driver: memory that is not on a device, was freed, or is
 //! shorter than claimed is rejected. This module never accesses device memory from the CPU.
 //!
-//! Invariant: a memory owner ([`CudaMemory`]) is dropped only after the last region that was
-//! created from it. A region never accesses anything outside its memory. Memory that a hung device
-//! may still write to is never released.
+//! Invariant: a region keeps its memory's owner ([`CudaMemory`]) alive, and never accesses anything
+//! outside that memory. Memory that a hung device may still write to is never released.
 
 use std::fmt;
 use std::ops::Range;
@@ -56,9 +56,9 @@ pub unsafe trait CudaMemory: Send + Sync + 'static {
     /// Whether the memory may be written to.
     fn is_writable(&self) -> bool;
 
-    /// Returns a stream (`CUstream`) whose pending work still reads or writes the memory. That work
-    /// must finish before the memory is used. The handle values 1 and 2 denote CUDA's default
-    /// streams.
+    /// Returns the handle of a stream (`CUstream`) whose pending work still reads or writes the
+    /// memory. [`CudaDevices::region`] waits for that work. The handle values 1 and 2 denote CUDA's
+    /// legacy and per-thread default streams.
     fn filled_by(&self) -> Option<u64> {
         None
     }
@@ -84,7 +84,7 @@ pub enum PointerError {
         address: u64,
         /// Number of bytes requested.
         bytes: usize,
-        /// Number of bytes available from that address.
+        /// Number of bytes that are allocated from `address` onwards.
         room: u64,
     },
     /// A write was requested, but the memory is read-only.
@@ -95,7 +95,7 @@ pub enum PointerError {
     Driver(#[from] DeviceError),
 }
 
-/// Why device memory cannot be shared with other drivers.
+/// Why device memory cannot be exported as a DMA-BUF ([`CudaRegion::share`]).
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct NotShared(String);
@@ -106,8 +106,9 @@ impl From<DeviceError> for NotShared {
     }
 }
 
-/// Caches the per-device state that regions need. A device's context is released once this cache
-/// and all of the device's regions have been dropped.
+/// Creates [`CudaRegion`]s, and caches each device's context, streams and staging buffers for them.
+/// A device's context is released once this cache and all of the device's regions have been
+/// dropped.
 #[derive(Default)]
 pub struct CudaDevices {
     workers: Mutex<Vec<(i32, Arc<DeviceWorker>)>>,
@@ -193,7 +194,7 @@ impl CudaRegion {
         self.memory.is_writable()
     }
 
-    /// Copies bytes at `offset` to the host.
+    /// Copies the region's bytes, starting at `offset`, into the host buffer `into`.
     pub fn read(&self, offset: usize, into: &mut [u8]) -> Result<(), PointerError> {
         let source_address = self.range_address(offset..offset.saturating_add(into.len()))?;
         // SAFETY: the range is within the region, whose owner keeps it allocated.
@@ -208,7 +209,7 @@ impl CudaRegion {
             return Err(PointerError::ReadOnly(self.address()));
         }
         let destination_address = self.range_address(offset..offset.saturating_add(from.len()))?;
-        // SAFETY: as above.
+        // SAFETY: the range is within the region, whose owner keeps it allocated.
         let result = catch_driver_panic(|| unsafe { self.worker.write(destination_address, from) });
         if matches!(result, Err(DeviceError::Hung(_))) {
             // The copy may still happen, so leak the memory to prevent its reuse.
@@ -217,8 +218,9 @@ impl CudaRegion {
         Ok(result?)
     }
 
-    /// Exports the memory as a DMA-BUF for other drivers, such as a network card's. Also fails if
-    /// the BLAKE3 kernels cannot run on the memory.
+    /// Exports the memory as a DMA-BUF, so that another device, such as a network card, can access
+    /// it directly. Fails if the memory cannot be exported, or if the BLAKE3 kernels cannot run on
+    /// it.
     pub fn share(&self) -> Result<DmaBuf, NotShared> {
         let not_shared_error = |reason: &str| Err(NotShared(reason.to_owned()));
         if self.info.is_managed {
@@ -250,7 +252,8 @@ impl CudaRegion {
         })?)
     }
 
-    /// Makes writes by another device, such as a network card, visible to this GPU.
+    /// Flushes GPUDirect RDMA writes by another device, such as a network card, so that they are
+    /// visible to this GPU. Does nothing if the GPU already orders such writes.
     pub fn order_writes(&self) -> Result<(), DeviceError> {
         use sys::CUGPUDirectRDMAWritesOrdering::CU_GPU_DIRECT_RDMA_WRITES_ORDERING_OWNER as ORDERED_FOR_OWNER;
         catch_driver_panic(|| {
@@ -272,7 +275,8 @@ impl CudaRegion {
         })
     }
 
-    /// Computes the BLAKE3 hash of a range on the device. The range must start at a multiple of 16.
+    /// Computes the BLAKE3 hash of a byte range of the region, on the device. The range's device
+    /// address must be a multiple of 16.
     pub fn blake3(&self, range: Range<usize>) -> Result<[u8; 32], PointerError> {
         let source_address = self.range_address(range.clone())?;
         let device_subtree_count = subtree_count(range.len());
@@ -309,7 +313,7 @@ impl CudaRegion {
         let _context_guard = self.worker.context.enter_scoped()?;
         let started_at = Instant::now();
         loop {
-            // SAFETY: the owner guarantees that the handle is valid.
+            // SAFETY: the contract of `CudaMemory` guarantees that the stream handle is valid.
             match unsafe { sys::cuStreamQuery(stream as sys::CUstream) } {
                 sys::CUresult::CUDA_ERROR_NOT_READY
                     if started_at.elapsed() > STARTUP_TIMEOUT.scaled() =>
@@ -341,7 +345,7 @@ struct PointerInfo {
     is_managed: bool,
     /// Handle of the context that owns the memory, or zero for memory from a CUDA memory pool.
     context: usize,
-    /// End of the allocation, or of the mapping that contains the address.
+    /// End address (exclusive) of the allocation or mapping that contains the queried address.
     end: u64,
 }
 
@@ -353,7 +357,7 @@ fn locate_range(address: u64, bytes: usize) -> Result<PointerInfo, PointerError>
         .ok_or(PointerError::Unknown(address))?;
     let first_mapping = query_pointer(address)?;
     let mut mapped_end = first_mapping.end;
-    // Contiguous mappings count as one allocation.
+    // A range may span several mappings, provided that they are contiguous and on the same device.
     while mapped_end < end_address {
         match query_pointer(mapped_end) {
             Ok(next_mapping)

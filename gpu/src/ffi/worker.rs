@@ -28,19 +28,21 @@ const DIGEST_KERNELS: KernelSource = KernelSource {
 
 /// Size of the staging buffer, which is also the maximum size of one copy.
 const STAGING_BYTES: usize = 4 << 20;
-/// Number of subtrees hashed per batch.
+/// Number of BLAKE3 subtrees, of `SUBTREE_BYTES` each, that are hashed before their chaining values
+/// are copied to the host.
 const SUBTREES_PER_BATCH: usize = 256;
 const CHUNKS_PER_BATCH: usize = SUBTREES_PER_BATCH << SUBTREE_LEVELS;
-/// Size of a chaining value.
+/// Size of a BLAKE3 chaining value (the hash of a tree node).
 const CHAINING_VALUE_BYTES: usize = 32;
 /// How long to wait for a lane's work. The timeout is long because the device may run the
 /// application's own work first.
 const LANE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long to spin while waiting for completion. After that, the thread sleeps for this long
-/// between polls.
+/// How long to busy-wait for a lane's work. Also the sleep interval between polls once that time
+/// has passed.
 const SPIN_DURATION: Duration = Duration::from_micros(50);
 
-/// One level of the hash tree. The layout must match the struct in `kernel/digest.cu` exactly.
+/// Kernel parameters for hashing one level of the BLAKE3 tree. The layout must match the struct in
+/// `kernel/digest.cu` exactly.
 #[repr(C)]
 struct TreeLevel {
     input_address: u64,
@@ -58,7 +60,8 @@ struct DigestKernels {
 
 // SAFETY: driver handles may be used from any thread.
 unsafe impl Send for DigestKernels {}
-// SAFETY: as above.
+// SAFETY: driver handles may be used from several threads at once; the driver synchronises
+// internally.
 unsafe impl Sync for DigestKernels {}
 
 /// Device memory for chaining values.
@@ -70,8 +73,9 @@ struct ChainingValueBuffer {
 impl ChainingValueBuffer {
     /// `context` must be current on the calling thread.
     fn new(context: &Arc<Context>) -> Result<Self, DeviceError> {
-        // The buffer has two parts: one for the chunks' chaining values, and one for their parents'
-        // values. Higher tree levels alternate between the two parts.
+        // The buffer has two parts: one for the chaining values of the BLAKE3 chunks, and one of
+        // half that size for their parents' values. Each higher tree level reads one part and
+        // writes the other.
         let bytes = (CHUNKS_PER_BATCH + CHUNKS_PER_BATCH / 2) * CHAINING_VALUE_BYTES;
         // SAFETY: a context is current.
         let start = unsafe { result::malloc_sync(bytes) }.with_call_name("cuMemAlloc")?;
@@ -175,7 +179,7 @@ impl DeviceWorker {
             for (chunk_index, chunk) in source.chunks(STAGING_BYTES).enumerate() {
                 let chunk_address = destination_address + (chunk_index * STAGING_BYTES) as u64;
                 lane.staging[..chunk.len()].copy_from_slice(chunk);
-                // SAFETY: as above.
+                // SAFETY: the staging buffer holds the chunk, and lives until the copy completes.
                 unsafe {
                     lane.stream.copy_to_device(
                         chunk_address,
@@ -265,8 +269,9 @@ impl DeviceWorker {
             .map_err(Clone::clone)
     }
 
-    /// Runs `work` with a lane. If the work does not complete, the lane is leaked, since the device
-    /// may still use its buffers.
+    /// Runs `work` with an idle or a new lane. If `work` times out, or fails and its queued
+    /// operations do not complete, the lane is leaked, because the device may still use its
+    /// buffers.
     fn with_lane<T>(
         &self,
         work: impl FnOnce(&mut Lane) -> Result<T, DeviceError>,

@@ -40,7 +40,8 @@ fn ptx_chaining_values_match_blake3() {
         BASE_ADDRESS + bytes.len() as u64 + (SUBTREE_BYTES / 8) as u64,
     );
     memory.0.resize(bytes.len() + SUBTREE_BYTES / 4, 0);
-    // Hash the second of three subtrees, so that the chunk counter is not zero.
+    // Run the kernels on the second of three subtrees, so that BLAKE3's chunk counter does not
+    // start at zero. The CPU hashes the other two.
     let mut chaining_values = vec![
         blake3::Hasher::new()
             .update(&bytes[..SUBTREE_BYTES])

@@ -59,7 +59,7 @@ fn check_batch(
     }
 }
 
-/// Tests every loss pattern, with every number of requested shards.
+/// Tests every loss pattern, requesting from one to all of the lost shards.
 fn check_all_loss_patterns(mut device: impl Device<Slot = HostSlot>, shard_bytes: usize) {
     let (shards, mut slots) = (random_stripe(shard_bytes, 1), Vec::new());
     let (mut pattern_count, mut rebuild_count) = (0, 0);

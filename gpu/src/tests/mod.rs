@@ -1,4 +1,5 @@
-//! Tests that need no GPU: the kernels compiled as C++, and mock devices with faults.
+//! Tests that need no GPU. They run the kernels compiled as C++ or in a PTX interpreter, and use
+//! mock devices that inject faults.
 
 mod digest;
 mod kernels;
@@ -11,10 +12,10 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tenfour_erasure::{Codec, by_name};
 
-/// All 14 shards.
+/// The 14 shards of a stripe.
 pub(crate) type Shards = [Vec<u8>; 14];
 
-/// Returns `reed-solomon-erasure`, or the portable kernel if that is unavailable.
+/// Returns the `reed-solomon-erasure` codec, or the scalar codec if the former is not compiled in.
 fn reference_codec() -> Arc<dyn Codec> {
     by_name("reed-solomon-erasure")
         .or_else(|| by_name("scalar"))

@@ -12,17 +12,18 @@ use crate::host_memory::Registrations;
 use crate::work::{Kernel, Launch, THREADS_PER_BLOCK, split_into_launches};
 
 const PTX: &str = include_str!("../kernel/code.ptx");
-/// Spacing of slots in the simulated address space: slot `n` starts at `(n + 1) *
-/// SLOT_ADDRESS_STRIDE`.
+/// Spacing of slots (stripe buffers) in the simulated address space: the slot of job `n` starts at
+/// `(n + 1) * SLOT_ADDRESS_STRIDE`.
 const SLOT_ADDRESS_STRIDE: u64 = 1 << 32;
-/// Address of a kernel's second parameter in the parameter space.
+/// Address of a kernel's second parameter in the simulated parameter space. The first parameter is
+/// at address 0.
 const SECOND_PARAMETER_ADDRESS: u64 = 1 << 16;
 
 #[derive(Debug, Clone, Copy)]
 enum Operand {
     Register(usize),
     Value(u64),
-    /// `[register + offset]`
+    /// The address `[register + offset]`.
     Memory(usize, i64),
 }
 
@@ -34,8 +35,8 @@ struct Instruction {
     operands: Vec<Operand>,
 }
 
-/// A parsed kernel. Registers of all types share one index space, in which the special registers
-/// come first.
+/// A parsed kernel. Registers of all types are numbered in one sequence, which starts with the
+/// three special registers for the block, stripe and thread index.
 #[derive(Debug)]
 pub(super) struct Program {
     instructions: Vec<Instruction>,

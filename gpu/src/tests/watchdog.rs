@@ -20,7 +20,7 @@ use crate::host_memory::Registrations;
 use crate::measure;
 use crate::selector::{CodecSelector, Cost, Costs, OffloadPolicy, Operation};
 
-/// Short enough for a test, but longer than scheduling delays on a loaded machine.
+/// Short enough to keep the tests fast, but longer than scheduling delays on a loaded machine.
 const TEST_BATCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -39,7 +39,7 @@ enum Fault {
     Slow,
 }
 
-/// The current fault, and a condition variable that signals changes.
+/// Selects the mock device's fault while a test runs. The condition variable signals changes.
 #[derive(Debug)]
 struct FaultSwitch(Mutex<Fault>, Condvar);
 
@@ -232,8 +232,8 @@ fn healthy_device_is_used() {
     );
 }
 
-/// Injects each fault under concurrent callers, both before the first stripe and after some
-/// successful stripes.
+/// Injects each fault while several callers encode concurrently. Runs once with the fault from the
+/// first stripe on, and once after some stripes have succeeded.
 #[test]
 fn device_faults_are_invisible_to_callers() {
     let default_hook = std::panic::take_hook();
@@ -295,8 +295,8 @@ fn device_faults_are_invisible_to_callers() {
     drop(std::panic::take_hook());
 }
 
-/// A stripe is launched alone while a lane is idle. Stripes are batched when all lanes are busy,
-/// and run on the CPU when no slot is free.
+/// A stripe is launched on its own while a lane (device stream) is idle. Stripes are batched when
+/// all lanes are busy, and are encoded on the CPU when no slot (stripe buffer) is free.
 #[test]
 fn stripes_are_batched_only_when_all_lanes_are_busy() {
     let Some((codec, counters, fault_switch)) =
@@ -484,7 +484,8 @@ fn stripe_in_flight_survives_sigstop() {
     thread::scope(|scope| {
         scope.spawn(|| check_encode(&codec, &random_stripe(4096, 2)).unwrap());
         wait_until(|| codec.engine().batch_count() == 1);
-        // Suspend the process for longer than a caller waits for the device.
+        // Suspend the process for more than three batch timeouts, so that the caller's first wait
+        // for the device expires.
         let suspend_script = format!(
             "kill -STOP $PPID; sleep {}; kill -CONT $PPID",
             3 * timeout.as_secs() + 1

@@ -1,7 +1,8 @@
 //! Tests the driver calls in `src/ffi` without a GPU, against a strict mock `libcuda.so` compiled
 //! from `driver/cuda.cpp`.
 //!
-//! The loader's search path is fixed at process start, so the tests run in a child process.
+//! The mock is loaded through `LD_LIBRARY_PATH`, which the dynamic loader reads only at process
+//! start. The tests therefore run in a child process.
 
 use std::path::Path;
 use std::process::{Command, Output};
@@ -112,7 +113,7 @@ mod with_configured_mock_driver {
             let gpu = gpu.clone();
             move || (gpu.register((), 4096, 40 << 30), gpu.measure())
         });
-        // The timeout grows with the amount of memory that is registered.
+        // The timeout is 60 s plus 1 s for each of the 40 GiB, scaled by 0.1.
         assert_eq!(
             register_result,
             Err(DeviceError::Hung(Duration::from_secs(10)))

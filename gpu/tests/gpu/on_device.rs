@@ -1,4 +1,5 @@
-//! Test cases shared by the real and the mock driver.
+//! Test cases that run both on a real device (`device.rs`) and against the mock driver
+//! (`driver.rs`).
 
 use std::sync::Arc;
 use std::time::Duration;

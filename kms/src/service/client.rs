@@ -32,7 +32,7 @@ const RESPONSE_BYTES_MAX: usize = 64 << 10;
 pub enum ClientError {
     #[error("invalid URL {0:?}: must start with http:// or https://")]
     Url(String),
-    /// The TLS configuration for verifying the service could not be loaded.
+    /// The certificates for verifying the service could not be loaded.
     #[error(transparent)]
     Tls(#[from] TlsClientError),
 }
@@ -57,13 +57,13 @@ pub struct ServiceRequest {
     /// Path relative to the service's URL, starting with a slash.
     pub path: String,
     pub headers: HeaderMap,
-    /// JSON. Never contains a plaintext key.
+    /// The JSON body. It never contains a plaintext key, so it need not be zeroized.
     pub body: Bytes,
 }
 
 pub struct ServiceResponse {
     pub status: StatusCode,
-    /// JSON. Zeroised on drop, since it may contain a key.
+    /// The JSON body. Zeroized on drop, since it may contain a plaintext key.
     pub body: Zeroizing<Vec<u8>>,
 }
 

@@ -1,10 +1,11 @@
 //! External key services named in the gateway's configuration: HashiCorp Vault, OpenBao, or an
 //! endpoint with the AWS KMS API.
 //!
-//! A service generates a key and returns it in plaintext and wrapped form. Normally, this generated
-//! key wraps the data key of a single object. With `BucketKeyEnabled`, the generated key is cached
-//! for a few minutes, and wraps the data keys of all objects with the same encryption context.
-//! Those objects then need only one request to the service.
+//! A service generates a key and returns it in plaintext and wrapped form. This *generated key*
+//! then wraps an object's data key, and its wrapped form is stored with the object. Normally each
+//! object gets its own generated key. With `BucketKeyEnabled`, a generated key is cached for a few
+//! minutes and shared by all objects with the same service key and encryption context, which then
+//! need only one request to the service.
 
 mod aws;
 mod client;
@@ -51,7 +52,7 @@ pub struct ServiceConfig {
     pub ca_file: Option<PathBuf>,
     /// Timeout of each request attempt.
     pub timeout: Duration,
-    /// How long generated and unwrapped keys are cached in memory.
+    /// How long the plaintext of keys that the service generated or unwrapped is cached in memory.
     pub cache_ttl: Duration,
 }
 
@@ -123,7 +124,7 @@ struct Service {
     bucket_keys: TtlCache<GeneratedKey>,
 }
 
-/// A key, and the service that holds it.
+/// A reference to a key that is held by a key service. It contains no key material.
 pub struct ServiceKey<'a> {
     /// The key's id within the service.
     pub id: &'a str,
@@ -175,7 +176,8 @@ impl Services {
         self.0.iter().find_map(find_in_service)
     }
 
-    /// Finds the service that lists the wildcard key.
+    /// Finds the service whose `keys` include the wildcard entry, and returns a reference to the
+    /// named key in that service.
     pub fn find_wildcard<'a>(
         &'a self,
         key_name: &'a str,
@@ -272,8 +274,9 @@ impl Service {
 }
 
 impl ServiceKey<'_> {
-    /// Wraps a data key with a key that the service generates. If `uses_bucket_key` is set, reuses
-    /// a cached generated key that has the same associated data.
+    /// Wraps a data key with a key that the service generates. Returns the wrapped data key
+    /// followed by the wrapped generated key. If `uses_bucket_key` is set, reuses a cached
+    /// generated key that has the same associated data.
     pub async fn wrap(
         &self,
         data_key: &DataKey,
@@ -308,7 +311,7 @@ impl ServiceKey<'_> {
         .concat())
     }
 
-    /// Unwraps a data key that `wrap` produced.
+    /// Unwraps a data key from the `payload` that `wrap` returned.
     pub async fn unwrap(
         &self,
         payload: &[u8],

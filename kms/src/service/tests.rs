@@ -210,7 +210,7 @@ fn vault_config(url: &str, token_file: &Path) -> ServiceConfig {
     }
 }
 
-/// Creates a key manager with empty caches, to simulate another gateway.
+/// Creates a key manager with empty caches. Each key manager simulates a separate gateway.
 fn new_key_manager(config: &ServiceConfig) -> KeyManager {
     let services = Services::new(std::slice::from_ref(config)).unwrap();
     KeyManager {

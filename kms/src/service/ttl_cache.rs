@@ -1,5 +1,5 @@
-//! A bounded cache for keys that a key service has generated or unwrapped. Expired entries are
-//! cleared from memory.
+//! A bounded cache for keys that a key service has generated or unwrapped.
+//! `TtlCache::evict_expired` removes expired keys from memory.
 
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 /// Maximum number of entries. A full cache uses a few MiB.
 const ENTRIES_MAX: usize = 10_000;
 
-/// A cache key: the digest of the lookup's inputs.
+/// The digest of a lookup's inputs, which identifies a cache entry.
 pub type Digest = [u8; 32];
 
 /// A cache whose entries expire after a fixed time.

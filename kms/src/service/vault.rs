@@ -15,7 +15,7 @@ use std::borrow::Cow;
 use std::path::Path;
 use tenfour_encryption::DataKey;
 
-/// A mounted transit engine.
+/// The settings for sending requests to one mounted transit engine.
 pub struct Vault {
     mount: String,
     namespace: Option<HeaderValue>,
@@ -55,7 +55,8 @@ impl Vault {
         })
     }
 
-    /// Requests a new key from the engine, and returns it in plaintext and wrapped form.
+    /// Requests a new data key from the engine. Returns the key both in plaintext and wrapped with
+    /// the transit key `key_name`.
     pub async fn generate_data_key(
         &self,
         client: &Client,
@@ -178,8 +179,8 @@ impl Vault {
             {
                 KeyError::Damaged
             }
-            // A 403 for an invalid or expired token is temporary, because the token can be renewed.
-            // It therefore falls through to `Unavailable` instead of `Denied`.
+            // Exclude a 403 for an invalid or expired token. That failure is temporary, because the
+            // token can be renewed, so the last arm maps it to `Unavailable`.
             StatusCode::FORBIDDEN if !errors_contain("invalid token") => {
                 KeyError::Denied(format!("{}: {}", response.status, error_text.trim()))
             }

@@ -32,8 +32,8 @@ pub fn create(dir: &Path) -> io::Result<()> {
         }
         match File::open(&parent) {
             Ok(file) => file.sync_all().map_err(add_path_context(&parent))?,
-            // An unreadable parent belongs to another user, so this process cannot have created its
-            // entries.
+            // A parent that this process cannot read belongs to another user, so this process
+            // cannot have created entries in it, and need not sync it.
             Err(error) if error.kind() == ErrorKind::PermissionDenied => break,
             Err(error) => return Err(add_path_context(&parent)(error)),
         }
@@ -46,8 +46,8 @@ pub fn create(dir: &Path) -> io::Result<()> {
 /// belongs to another user and its parent is world-writable.
 pub fn create_private(dir: &Path) -> io::Result<()> {
     fs::create_dir_all(dir).map_err(add_path_context(dir))?;
-    // If `dir` is a symlink, check the owner of the link itself, because that user could repoint
-    // the link at any time.
+    // If `dir` is a symlink, check the owner of the link itself, because the link's owner could
+    // repoint it at any time.
     let owner_uid = dir.symlink_metadata().map_err(add_path_context(dir))?.uid();
     if owner_uid != rustix::process::geteuid().as_raw()
         && is_in_world_writable_dir(dir).map_err(add_path_context(dir))?
@@ -104,7 +104,8 @@ mod tests {
         symlink(&own_dir, &link).unwrap();
         for path in [&foreign_dir, &link] {
             lchown(path, Some(65534), None).unwrap();
-            // Accepted, because only the parent directory's owner could have created this entry.
+            // Accepted: the parent is not world-writable yet, so only its owner could have created
+            // this entry.
             create_private(path).unwrap();
         }
         fs::set_permissions(parent.path(), Permissions::from_mode(0o1777)).unwrap();

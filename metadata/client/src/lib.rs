@@ -2,8 +2,8 @@
 //!
 //! Start at [`Metadata`], which sends the commands and queries of [`api`] to the leader of the
 //! right Raft group. [`net`] is the wire protocol and [`backup`] the backup format. [`dir`] and
-//! [`integrity`] provide crash safety and corruption checks for the fjall databases of both
-//! metadata replicas and storage nodes.
+//! [`integrity`] provide crash safety and corruption checks for fjall, the embedded LSM key-value
+//! store that both metadata replicas and storage nodes use.
 
 pub mod api;
 pub mod backup;

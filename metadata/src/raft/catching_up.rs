@@ -1,7 +1,7 @@
 //! Retains the leader's log for replicas that are catching up after a snapshot.
 //!
-//! openraft keeps purging the log while it sends a snapshot, and protects only entries that are
-//! being replicated. Sending a large snapshot takes minutes. If the entries that follow the
+//! openraft keeps purging the log while it sends a snapshot; it exempts only entries that it is
+//! currently replicating. Sending a large snapshot takes minutes. If the entries that follow the
 //! snapshot were purged meanwhile, the replica would need another snapshot right away. On a busy
 //! cluster this would repeat forever.
 
@@ -16,8 +16,8 @@ pub(super) const CAUGHT_UP_LAG_MAX: u64 = 100;
 /// If a replica has received its snapshot but then makes no progress for this long, the log is no
 /// longer retained for it.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// An interrupted snapshot can be resumed within this time. After that, the leader sends a newer
-/// snapshot.
+/// An interrupted snapshot transfer can be resumed within this time. After that, the leader sends a
+/// newer snapshot.
 pub(crate) const RESUME_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Maximum bytes of log retained for replicas that are catching up, further limited by free disk
@@ -33,7 +33,8 @@ pub(crate) struct CatchUpTracker(Mutex<BTreeMap<u64, CatchUpProgress>>);
 struct CatchUpProgress {
     /// The index of the last entry in the snapshot.
     snapshot_index: u64,
-    /// The replica's matched index, and when it last changed.
+    /// The last log index known to be replicated to this replica (Raft's match index), and when it
+    /// last changed.
     matched_index_and_time: (u64, Instant),
     /// When the snapshot transfer was interrupted, if it was.
     interrupted_at: Option<Instant>,
@@ -115,23 +116,23 @@ impl CatchUpTracker {
     }
 }
 
-/// Tracks how far back the log can be retained without exceeding the size limit. The result is only
-/// as precise as the checkpoints that `record` adds.
+/// Tracks how far back the Raft log can be retained without exceeding the size limit. The result is
+/// only as precise as the size samples that `record` adds.
 #[derive(Default)]
 pub(super) struct LogRetention {
-    /// Log index and total bytes appended, at each checkpoint.
+    /// Samples of (last log index, total bytes appended so far), oldest first.
     checkpoints: VecDeque<(u64, u64)>,
     oldest_index: u64,
 }
 
 impl LogRetention {
-    /// Adds a checkpoint at the current end of the log.
+    /// Adds a size sample for the current end of the log.
     pub(super) fn record(&mut self, last_index: u64, appended_bytes: u64) {
         self.checkpoints.push_back((last_index, appended_bytes));
     }
 
-    /// Returns the oldest index to retain. The retained log may occupy at most `free_disk_bytes`,
-    /// the space that is still free on the disk.
+    /// Returns the oldest log index that can be retained, given that the retained entries may
+    /// occupy at most `free_disk_bytes` and at most `RETAINED_BYTES_MAX`.
     pub(super) fn oldest_retained_index(
         &mut self,
         appended_bytes: u64,

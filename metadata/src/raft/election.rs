@@ -2,12 +2,12 @@
 //!
 //! openraft 0.9 has two sources of delay:
 //!
-//! First, if another replica had a longer log, a replica's next election is postponed by two
-//! seconds. The extra delay still applies after a new leader has been elected.
+//! First, once a candidate has seen a replica with a longer log, it postpones its next election by
+//! two seconds. The extra delay still applies after a new leader has been elected.
 //!
-//! Second, when only two replicas survive, the one with the shorter log cannot win. But if it has
-//! the greater id, its vote for itself outranks the other candidate's vote in the same term, and
-//! blocks that candidate.
+//! Second, when only two replicas survive, the one with the shorter log cannot win. But openraft
+//! orders the votes of one term by replica id. If that replica has the greater id, its vote for
+//! itself outranks the other candidate's request, and blocks that candidate.
 //!
 //! A second leader failure would thus leave the group without a leader for four to six seconds
 //! instead of two. This module makes a replica campaign as soon as its election timeout expires,
@@ -33,8 +33,8 @@ pub(super) fn current_leader(metrics: &RaftServerMetrics<u64, Replica>) -> Optio
 /// Whether a replica that left the group at log index `left_at_index` has rejoined.
 ///
 /// On leaving, the replica discarded all state except its vote. It must not vote or campaign until
-/// its log contains the entry that re-added it. Only then does the log again hold every entry that
-/// the replica had acknowledged.
+/// its log contains the entry that re-added it, because only then is the log sure to hold every
+/// entry that the replica acknowledged before it left.
 pub(super) fn has_rejoined(raft: &Raft, left_at_index: u64) -> bool {
     let metrics = raft.metrics();
     let metrics = metrics.borrow();
@@ -93,8 +93,9 @@ pub(super) async fn run_elections(
         if leader_silence.is_some_and(|silence| !liveness.is_election_due(silence)) {
             continue;
         }
-        // Combined heartbeats (one message for all groups) do not update openraft's own election
-        // timer. Only the leader's other messages do.
+        // openraft tracks the leader's silence separately from `liveness`: its timer is reset by
+        // the leader's ordinary messages, but not by combined heartbeats (one message for all
+        // groups). Campaign only if both consider the election due.
         liveness.resume_openraft_timers();
         let Ok(last_heard_at) = raft.with_raft_state(RaftState::vote_last_modified).await else {
             return;

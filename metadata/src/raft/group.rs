@@ -1,10 +1,10 @@
 //! One Raft group in this process: its openraft core task, its command and read queues, and its
-//! checkpoints.
+//! checkpoints (flushes of the tables, after which the log can be purged).
 //!
 //! A command is proposed immediately if no entry is in flight. Commands that arrive meanwhile share
 //! the next log entry. Likewise, waiting reads share the next leadership check. The queues are
-//! bounded, and a request that does not fit is rejected at once. Replies are written directly to
-//! the requesting connection.
+//! bounded, and a request that finds its queue full is rejected immediately. Replies are written
+//! directly to the requesting connection.
 
 use crate::raft::catching_up::{CAUGHT_UP_LAG_MAX, LogRetention};
 use crate::raft::election::{self, current_leader, has_rejoined};
@@ -33,7 +33,7 @@ use tenfour_types::{MetaGroupId, Scaled};
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::task::JoinHandle;
 
-/// Capacity of each of the command and read queues. Further requests are rejected as busy.
+/// Capacity of the command queue, and of the read queue. Further requests are rejected as busy.
 const QUEUE_CAPACITY: usize = 4096;
 /// Number of log entries that triggers a checkpoint and purge.
 const CHECKPOINT_ENTRIES: u64 = 20_000;
@@ -65,7 +65,8 @@ pub(crate) struct GroupConfig {
     pub(crate) replica: u64,
     pub(crate) timing: RaftTiming,
     pub(crate) log_retained_entries: u64,
-    /// Size limit of the log archive, shared by all groups of the process.
+    /// Size limit of the log archive, which keeps purged entries for lagging replicas. All groups
+    /// of the process share this limit.
     pub(crate) log_archive_bytes: u64,
     pub(crate) log: LogStore,
     pub(crate) state_machine: StateMachine,
@@ -185,7 +186,7 @@ impl Group {
         })
     }
 
-    /// Queues an encoded command envelope without waiting. The outcome is sent to `reply_to`.
+    /// Queues an encoded command without waiting. The outcome is sent to `reply_to`.
     pub(crate) fn commit(&self, envelope: Bytes, reply_to: ReplyTo) {
         let rejection = if envelope.len() > ENVELOPE_BYTES_MAX {
             Some((
@@ -260,9 +261,9 @@ impl Group {
         if let Some(rejection) = self.liveness.lease_rejection() {
             return Ok(rejection);
         }
-        // Peers query each other's log positions by sending a vote request with the default vote.
-        // Such a request bypasses the vote guard, because the response must report this replica's
-        // actual last log id.
+        // Peers query each other's last log id by sending a vote request with the default (lowest)
+        // vote. Such a request bypasses `vote_guard`, whose rejection would not report this
+        // replica's actual last log id.
         if request.vote != Vote::default()
             && let Some(rejection) = self
                 .network
@@ -296,12 +297,13 @@ impl Group {
             .map_err(|error| GroupError::Raft(error.into()))
     }
 
-    /// Returns the last applied entry if the current leader's log conflicts with what this replica
-    /// has applied.
+    /// Returns the id of the last applied entry if the current leader's log conflicts with what
+    /// this replica has applied.
     ///
-    /// A conflict is an entry of a later term at or before the applied index. Raft makes this
-    /// impossible unless voters have lost acknowledged entries. Without this check, openraft would
-    /// follow such a leader, and the replicas' tables would diverge.
+    /// There is a conflict if the request refers to an entry of a later term at or before the
+    /// applied index. Raft makes this impossible unless voters have lost acknowledged entries.
+    /// Without this check, openraft would follow such a leader, and the replicas' tables would
+    /// diverge.
     fn conflicting_applied_entry(
         &self,
         request: &AppendEntriesRequest<TypeConfig>,
@@ -337,7 +339,8 @@ impl Group {
         self.is_paused.store(is_paused, Ordering::Release);
     }
 
-    /// Whether this replica follows the leader identified by `leader_vote`.
+    /// Whether this replica follows the leader identified by `leader_vote` (in openraft, a vote is
+    /// a term and a replica id).
     pub(crate) fn follows(&self, leader_vote: Vote) -> bool {
         self.liveness.follows(leader_vote)
     }
@@ -352,7 +355,8 @@ impl Group {
         self.commit_latency.snapshot()
     }
 
-    /// Returns the log write and flush latencies of all groups in this process.
+    /// Returns the latency of Raft log writes, including the flush, over all groups in this
+    /// process.
     pub(crate) fn log_flush_latency(&self) -> HistogramSnapshot {
         self.log.flush_latency()
     }
@@ -386,7 +390,8 @@ impl Group {
     }
 
     /// Checkpoints the tables if the log has grown enough since the last checkpoint, then purges
-    /// the log below the checkpoint. Entries after `needed_index` are kept.
+    /// the log below the checkpoint. Entries after `needed_index`, which a group split still needs,
+    /// are kept.
     pub(crate) async fn checkpoint_if_due(&self, needed_index: Option<u64>) {
         let mut last_checkpoint = self.last_checkpoint.lock().await;
         let (applied_index, checkpoint_index) = {
@@ -416,8 +421,9 @@ impl Group {
             .await;
     }
 
-    /// Purges the log below the last checkpoint, except for the newest entries and those that
-    /// catching-up replicas need.
+    /// Purges the log below the last checkpoint. Keeps the last `log_retained_entries` entries
+    /// before the checkpoint, entries after `needed_index`, and those that replicas need to catch
+    /// up.
     async fn purge_log(
         &self,
         appended_bytes: u64,
@@ -441,9 +447,10 @@ impl Group {
                 Instant::now(),
             );
             self.archive.pin_from(min_matched_index);
-            // Do not retain the log for replicas that the archive can serve, because sled's log
-            // file never shrinks once it has grown. To serve a replica, the archive must also
-            // contain the replica's last entry, whose id is sent as `prev_log_id`.
+            // If the archive holds the entries that the lagging replicas need, do not also retain
+            // them in the log: the file of sled, which stores the log, never shrinks once it has
+            // grown. The archive must also contain a replica's last matched entry, whose id is sent
+            // as `prev_log_id`.
             let unarchived_matched_index =
                 min_matched_index.filter(|min_matched| !self.archive.covers(*min_matched));
             (
@@ -476,13 +483,13 @@ impl Group {
 }
 
 impl Drop for Group {
-    /// Aborts the tasks, whose handles would otherwise keep openraft's core running.
+    /// Aborts the tasks, whose `Raft` handles would otherwise keep openraft's core running.
     fn drop(&mut self) {
         self.abort_tasks();
     }
 }
 
-/// Log position of the last checkpoint.
+/// The log position of the last checkpoint, and the size accounting that limits log retention.
 #[derive(Default)]
 struct LastCheckpoint {
     applied_index: u64,

@@ -37,7 +37,7 @@ pub(crate) struct StateMachine {
 
 impl StateMachine {
     /// Wraps newly opened tables. Blocks until their contents are durable, because openraft may
-    /// purge the log up to their applied index.
+    /// purge the log up to the tables' applied index.
     pub(crate) fn open(group: MetaGroupId, tables: Tables, dir: &Path) -> Result<Self, TableError> {
         if matches!(tables, Tables::Index(_))
             && tables
@@ -86,22 +86,23 @@ impl StateMachine {
         })
     }
 
-    /// Returns the last applied index and the digest of all rows. Replicas at the same index have
-    /// the same digest. Blocks while it scans a frozen view.
+    /// Returns the last applied index and the digest of all rows. Replicas at the same applied
+    /// index have the same digest. Blocks while it scans all rows.
     pub(crate) fn digest(&self) -> Result<(u64, [u8; 16]), TableError> {
         let table = self.tables.freeze()?;
         let applied = read_raft_row::<LogId>(&*table, APPLIED_KEY)?;
         Ok((applied.map_or(0, |log_id| log_id.index), digest(&*table)?))
     }
 
-    /// Returns an immutable view and its last applied index. Blocks.
+    /// Returns a point-in-time view of the tables, and the index of the last entry applied to it.
+    /// Blocks.
     pub(crate) fn freeze(&self) -> Result<(Box<dyn Table + Send>, u64), TableError> {
         let table = self.tables.freeze()?;
         let applied = read_raft_row::<LogId>(&*table, APPLIED_KEY)?;
         Ok((table, applied.map_or(0, |log_id| log_id.index)))
     }
 
-    /// Returns the tables, which are closed when the last reference is dropped.
+    /// Returns a reference to the tables. They stay open until the last reference is dropped.
     pub(crate) fn tables(&self) -> Arc<Tables> {
         Arc::clone(&self.tables)
     }
@@ -144,7 +145,8 @@ impl StateMachine {
         Ok(replies)
     }
 
-    /// Wraps a frozen view of the tables as a snapshot, without reading it yet.
+    /// Creates a snapshot from a point-in-time view of the tables. Rows are read only when the
+    /// snapshot is streamed.
     fn frozen_snapshot(&self) -> Result<Snapshot<TypeConfig>, TableError> {
         let table = self.tables.freeze()?;
         let last_log_id: Option<LogId> = read_raft_row(&*table, APPLIED_KEY)?;
@@ -166,8 +168,8 @@ impl StateMachine {
         Ok(Some(self.frozen_snapshot()?).filter(|snapshot| snapshot.meta.last_log_id.is_some()))
     }
 
-    /// Takes a checkpoint, and returns a snapshot of state that the checkpoint has made durable.
-    /// The checkpoint is needed because openraft purges the log up to the snapshot.
+    /// Creates a snapshot, and then takes a checkpoint, so that everything in the snapshot is
+    /// durable. That is required because openraft purges the log up to the snapshot.
     fn checkpoint_and_snapshot(&self) -> Result<Snapshot<TypeConfig>, TableError> {
         let frozen_snapshot = self.frozen_snapshot()?;
         self.tables.checkpoint()?;

@@ -1,5 +1,5 @@
-//! openraft's network over the metadata service's TCP transport. All groups share the connections
-//! to each peer process.
+//! Implements openraft's network traits over the metadata service's TCP transport. All groups share
+//! the connections to each peer process.
 //!
 //! A peer is accepted as a member only if its store incarnation (an id that changes when the store
 //! is recreated) matches the one in the membership. The peer's address is taken from this process's
@@ -132,7 +132,7 @@ impl PeerLinks {
 /// Creates openraft's network clients for one group.
 pub(crate) struct NetworkFactory(Arc<GroupNetwork>);
 
-/// State shared by a group's clients.
+/// State shared by the network clients of one Raft group, of which there is one per peer.
 pub(super) struct GroupNetwork {
     group: u16,
     links: Arc<PeerLinks>,
@@ -304,8 +304,8 @@ impl Client {
         encode: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
     ) -> Result<A, CallError> {
         let link = self.link()?;
-        // openraft cancels this call after `timeout`, and would log that several times a second.
-        // `TimeoutLogger` logs a rate-limited message instead.
+        // openraft cancels this call after `timeout`. While a peer is down that happens several
+        // times a second, so `TimeoutLogger` reports it with a rate-limited message.
         let _timeout_logger = TimeoutLogger::new(link.address(), timeout);
         self.call_on_connection(&*link.connection().await?, timeout, kind, encode)
             .await
@@ -333,8 +333,8 @@ fn decode_response<A: serde::de::DeserializeOwned>(frame: &Frame) -> Result<A, C
     }
 }
 
-/// A guard that logs a timeout if it is dropped after its deadline. Such a late drop means that
-/// openraft cancelled the call.
+/// A guard that logs a timeout if it is dropped after 90% of the call's timeout has passed. Such a
+/// late drop means that openraft cancelled the call.
 struct TimeoutLogger {
     address: HostPort,
     deadline: Instant,
@@ -376,8 +376,9 @@ fn encode<T: Serialize>(value: &T) -> impl FnOnce(&mut Vec<u8>) -> io::Result<()
     }
 }
 
-/// Whether a vote request was rejected only because the voter has a higher, uncommitted vote,
-/// although the voter's log is shorter than the candidate's.
+/// Whether a vote request was rejected only because the peer has voted for a higher-ranked
+/// candidate (typically itself) that has not won, although the peer's log is older than this
+/// candidate's.
 fn is_blocked_by_stale_candidate(request: &VoteRequest<u64>, response: &VoteResponse<u64>) -> bool {
     !response.vote_granted
         && !response.vote.committed

@@ -1,7 +1,7 @@
-//! Group commit: commands that arrive while the previous entry is in flight are proposed as one
-//! entry.
+//! Batches commands: those that arrive while the previous Raft entry is in flight are proposed
+//! together as one entry.
 //!
-//! Commands are opaque here, except that undecodable commands are never proposed.
+//! This module checks that each command decodes, but does not otherwise interpret it.
 
 use crate::raft::election::current_leader;
 use crate::raft::reply::{fail_all, respond, respond_and_flush};
@@ -74,8 +74,8 @@ impl Proposer {
         }
     }
 
-    /// An undecodable command must not be proposed, because every replica would fail when applying
-    /// it.
+    /// Whether `envelope` decodes as a command of this group. Otherwise it must not be proposed,
+    /// because every replica would fail when applying it.
     fn is_decodable(&self, envelope: &[u8]) -> bool {
         if self.group.0 == 0 {
             matches!(

@@ -25,7 +25,8 @@ use tokio::sync::{Semaphore, mpsc};
 
 /// Maximum number of reads per round.
 const READS_PER_ROUND_MAX: usize = 512;
-/// Timeout of a `ReadIndex` round, including the wait for the table to catch up.
+/// Timeout of a `ReadIndex` round, including the wait until the leader has applied all committed
+/// entries.
 const ROUND_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Maximum number of queued background reads. Further reads are rejected as busy.
@@ -42,8 +43,8 @@ pub(crate) enum ReadQuery {
 }
 
 impl ReadQuery {
-    /// Whether this is a node's query for repair, scrub or garbage collection, which no client
-    /// waits for.
+    /// Whether this is a storage node's query for repair, scrub or garbage collection. No S3 client
+    /// waits for those.
     fn is_background(&self) -> bool {
         use IndexQuery::{StripeIds, StripeStates, Stripes, StripesAt, StripesWithOverrides};
         matches!(
@@ -143,7 +144,7 @@ struct ReadExecutor {
 }
 
 impl ReadExecutor {
-    /// Executes client reads at once, and queues background reads for
+    /// Starts executing client reads immediately, and queues background reads for
     /// [`ReadExecutor::serve_background`].
     fn dispatch(&self, mut reads: Vec<PendingRead>, background_sender: &mpsc::Sender<QueuedRead>) {
         let now = Instant::now();
@@ -216,7 +217,8 @@ impl ReadExecutor {
                     );
                 }
                 // This replica's tables are damaged, so it will soon stop and fetch a copy from
-                // another replica. `NotLeader` makes the client retry until there is a new leader.
+                // another replica. Respond with `NotLeader`, so that the client retries until a new
+                // leader is elected.
                 Err(TableError::Damaged(_)) if self.state_machine.has_other_voters() => {
                     outbox.enqueue(|out| RequestError::NotLeader(None).write(out, id, self.group));
                 }

@@ -47,8 +47,9 @@ pub(crate) type CommandOutcome = Result<CommandReply, RequestError>;
 /// The reply to a command.
 pub(crate) enum CommandReply {
     Index(IndexReply),
-    /// The reply of group 0, and a fence number (0 for none). The client gets the reply only after
-    /// the other groups have committed that fence.
+    /// The reply of group 0, and the number of the fence (a change forwarded to all other groups)
+    /// that the command caused, or 0 for none. The client gets the reply only after the other
+    /// groups have committed that fence.
     Cluster(ClusterReply, u64),
 }
 
@@ -80,9 +81,9 @@ pub(crate) fn enqueue_response<T: Serialize>(
     }
 }
 
-/// Queues the response to a read of group 0. The cluster map and status responses grow with the
-/// cluster, so clients at feature level `LARGE_RESPONSES_LEVEL` or above accept responses larger
-/// than one message.
+/// Queues the response to a read of group 0. The size of the cluster map and status responses grows
+/// with the cluster, so clients at feature level `LARGE_RESPONSES_LEVEL` or above accept responses
+/// above the normal message size limit.
 pub(crate) fn enqueue_cluster_read_response<T: Serialize>(
     outbox: &Outbox,
     id: u64,

@@ -58,7 +58,8 @@ impl Tables {
             Self::Index(store) => store.commit(changes),
         }
     }
-    /// Like `commit`, for the changes made by the log entries at `log_indexes`.
+    /// Like `commit`, but also records which keys the log entries at `log_indexes` changed, for
+    /// incremental backups. Group 0 keeps no such record.
     fn commit_entries(
         &self,
         log_indexes: &RangeInclusive<u64>,
@@ -157,9 +158,9 @@ impl Tables {
             Self::Index(store) => store.install(snapshot),
         }
     }
-    /// Returns a description of any damage that can be repaired by copying the tables from another
-    /// replica. Returns `None` for group 0, whose tables are in the same store as the log and are
-    /// not checked separately.
+    /// If the tables are damaged in a way that a copy from another replica can repair, returns a
+    /// description of the damage. Always `None` for group 0, whose tables are in the same store as
+    /// the log and are not checked separately.
     pub(crate) fn repairable_damage(&self) -> Option<String> {
         match self {
             Self::Cluster(_) => None,
@@ -176,7 +177,8 @@ impl Tables {
             }
         }
     }
-    /// Returns how long full memtables have been waiting to be flushed, with no flush completing.
+    /// If full memtables are waiting to be flushed, returns how long they have waited without any
+    /// flush completing.
     pub(crate) fn flush_stall_duration(&self, now: Instant) -> Duration {
         match self {
             Self::Cluster(_) => Duration::ZERO,
@@ -239,8 +241,8 @@ pub(crate) fn members(table: &(impl Table + ?Sized)) -> Result<BTreeMap<u64, Str
         .collect())
 }
 
-/// Replaces the membership in restored tables, as of their last applied entry, and returns that
-/// entry's id. Members not in `voters` are learners.
+/// Overwrites the membership in tables that were restored from a backup. Records it under the id of
+/// their last applied entry, and returns that id. Members not in `voters` are learners.
 pub(crate) fn replace_membership(
     table: &mut impl TableMut,
     voters: BTreeSet<u64>,

@@ -1,8 +1,8 @@
 //! The types that openraft is instantiated with.
 //!
-//! A log entry carries a batch of encoded command envelopes. The leader checks that each envelope
-//! decodes before proposing it. Followers and the log store treat the bytes as opaque, and the
-//! state machine decodes them.
+//! A log entry carries a batch of encoded envelopes (commands with their ids). The leader checks
+//! that each envelope decodes before proposing it. Replication and the log store treat the bytes as
+//! opaque, and the state machine decodes them.
 
 mod runtime;
 mod snapshot;
@@ -43,8 +43,8 @@ pub(crate) type SnapshotMeta = openraft::SnapshotMeta<u64, Replica>;
 pub struct Replica {
     /// Address and port.
     pub address: String,
-    /// Identifies the store. A lost and recreated store has a new incarnation, and is not accepted
-    /// as this member.
+    /// Identifies the replica's local database. If that is lost and recreated, it gets a new
+    /// incarnation, and the replica is no longer accepted as this member.
     pub incarnation: u128,
 }
 
@@ -60,7 +60,8 @@ const BATCH_BYTES_MAX: usize = RAFT_ENTRY_BYTES_MAX - ENTRY_OVERHEAD_BYTES;
 pub(crate) const ENVELOPE_BYTES_MAX: usize =
     BATCH_BYTES_MAX - FORMAT_VERSION_BYTES - LENGTH_PREFIX_BYTES;
 
-/// Length-prefixed encoded envelopes. Clones share the bytes.
+/// The payload of a Raft log entry: a format version byte, followed by length-prefixed encoded
+/// envelopes. Clones share the bytes.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Batch(Bytes);
 
@@ -170,8 +171,8 @@ pub enum Replies {
     None,
     /// Replies of a metadata group other than group 0.
     Index(Vec<IndexReply>),
-    /// Replies of group 0, each with the number of the fence that the other groups must commit
-    /// before the reply is sent (0 for none).
+    /// Replies of group 0. Each comes with the number of the fence (a change forwarded to all other
+    /// groups) that those groups must commit before the reply is sent, or 0 for none.
     Cluster(Vec<(ClusterReply, u64)>),
 }
 

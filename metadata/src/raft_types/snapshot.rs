@@ -1,6 +1,6 @@
-//! Snapshots and incremental backups in transit. They are streamed in chunks from a frozen table,
-//! and received into a file. Only a few chunks are in memory at a time, regardless of the
-//! snapshot's size.
+//! Snapshots and incremental backups in transit. They are streamed in chunks from a frozen
+//! (point-in-time) view of the tables, and received into a file. Only a few chunks are in memory at
+//! a time, regardless of the snapshot's size.
 //!
 //! openraft requires `AsyncRead`, `AsyncWrite` and `AsyncSeek` for its own snapshot transport. That
 //! transport is not used, so those implementations return errors. Data moves through
@@ -55,8 +55,8 @@ impl SnapshotStream {
         Self(StreamState::Streaming(chunks))
     }
 
-    /// Creates a file for an incoming snapshot. The file is unlinked at once, so that a concurrent
-    /// transfer gets its own file and no file is left behind. Blocks.
+    /// Creates a file for an incoming snapshot. The file is unlinked as soon as it is open, so that
+    /// a concurrent transfer can reuse the path and no file is left behind. Blocks.
     pub(crate) fn incoming(path: &Path) -> io::Result<Self> {
         remove_if_exists(path)?;
         let file = File::options()

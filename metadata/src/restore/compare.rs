@@ -1,8 +1,9 @@
-//! Compares the restored stripe rows (the stripe table) with the shards on the disks. Both are read
-//! in stripe order and merged, so memory use is bounded.
+//! Compares the restored stripe table with the shards on the data disks. Both are read in stripe id
+//! order and merged, so memory use is bounded.
 //!
-//! A row is corrected if its shards are not where the restored map expects them. Stripes that are
-//! on the disks but have no row are counted and reported, but never modified.
+//! If a stripe's shards are not where the restored cluster map expects them, its row gets overrides
+//! (per-shard locations) that point to the right disks. Stripes that are on the disks but have no
+//! row are counted and reported, but never modified.
 
 use super::{RestoreError, backup_error};
 use crate::raft::Tables;
@@ -29,9 +30,10 @@ pub struct ComparisonTotals {
     pub unreadable_stripes: u64,
     /// Number of shards found at a location other than the one recorded in the table.
     pub moved_shards: u64,
-    /// Number of stripes written during or after the backup.
+    /// Number of stripes that are on the disks but not in the table, because they were written
+    /// during or after the backup.
     pub newer_stripes: u64,
-    /// Upper bound on the readable data in the newer stripes, in bytes.
+    /// Upper bound on the readable data in the stripes counted by `newer_stripes`, in bytes.
     pub newer_bytes: u64,
     /// The restored buckets and users.
     pub config: Arc<Config>,
@@ -55,7 +57,7 @@ struct RowCursor<'a> {
     buffered_rows: VecDeque<StripeRow>,
     after: Option<StripeId>,
     is_done: bool,
-    /// Rows of the current page that need new overrides.
+    /// Rows of the current page whose shard locations are wrong, each with its corrected overrides.
     corrections: Vec<(StripeRow, Vec<Override>)>,
 }
 
@@ -87,8 +89,8 @@ impl RowCursor<'_> {
     }
 }
 
-/// Compares the disks with the tables of all metadata groups 1..n in one pass, because after a
-/// split a stripe can have rows in several groups.
+/// Compares the disks with the stripe tables of all metadata groups but group 0. The groups are
+/// merged in one pass, because after a split a stripe can have rows in several of them.
 pub(super) fn compare(
     tables_by_group: &[Tables],
     map: &ClusterMap,
@@ -197,8 +199,9 @@ fn locate_shards(
     (overrides, readable_shard_count)
 }
 
-/// Reports the stripes that are on the disks but have no stripe row. Stops before `end_stripe`, or
-/// at the end of the inventory if that is `None`.
+/// Reports the stripes that are on the disks but have no stripe row, unless the tables show that
+/// they are garbage. Stops before `end_stripe`, or at the end of `inventory` if `end_stripe` is
+/// `None`.
 fn report_unknown_stripes(
     tables_by_group: &[Tables],
     end_stripe: Option<StripeId>,
@@ -214,7 +217,8 @@ fn report_unknown_stripes(
             found_shard_mask |= 1 << shard.index.get();
         }
         let origin_group = first_shard.stripe.meta_group;
-        // Skip the stripes of metadata backups, which never have rows.
+        // Stripes that store metadata backups belong to no object metadata group, and never have
+        // rows. Do not report them.
         let is_from_object_metadata_group =
             (1..=tables_by_group.len()).contains(&usize::from(origin_group.0));
         let mut is_known_garbage = true;
@@ -230,8 +234,8 @@ fn report_unknown_stripes(
         }
         if !is_known_garbage {
             totals.newer_stripes += 1;
-            // The stripe's shape is unknown without its row. If the stripe is readable, the number
-            // of shards found is an upper bound on its number of data shards.
+            // Without its row, the stripe's number of data shards is unknown. If the stripe is
+            // readable, the number of shards found is an upper bound on it.
             let data_shards = u64::from(found_shard_mask.count_ones()).min(DATA_SHARDS as u64);
             totals.newer_bytes +=
                 data_shards * u64::from(first_shard.bytes.min(SHARD_BYTES_MAX as u32));
@@ -314,7 +318,7 @@ mod tests {
             .map(|index| stored_shard(index, index as u32, index))
             .collect();
         // Shard 1 has moved, 2 is missing, 3 has the wrong digest, 4 is on its override's disk, 5
-        // is back on its slot's disk, and 6 is on an absent disk.
+        // is back on the disk that the placement group assigns to it, and 6 is on an absent disk.
         shards[1] = stored_shard(1, 91, 1);
         shards[2] = stored_shard(2, 92, 77);
         shards[3] = stored_shard(3, 3, 77);

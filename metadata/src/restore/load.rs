@@ -9,7 +9,7 @@ use std::io::{self, Read};
 use tenfour_metadata_client::backup::{Chain, GroupSnapshot};
 use tenfour_types::MetaGroupId;
 
-/// Opens one group's snapshot in the backup with the given number.
+/// Opens a group's snapshot stream, given the backup's number and the snapshot's catalogue entry.
 pub type OpenSnapshot<'a> = dyn FnMut(u64, &GroupSnapshot) -> io::Result<Box<dyn Read + Send>> + 'a;
 
 /// Loads one group's tables. Each snapshot stream is verified by its own checksums while it is

@@ -60,7 +60,8 @@ impl<'a> ReplicaDir<'a> {
         Ok(names)
     }
 
-    /// Whether the directory is missing or has no replica data.
+    /// Whether the directory is missing or empty. In a mount point, `lost+found` and the restore's
+    /// own directories are ignored.
     pub(super) fn is_vacant(&self) -> Result<bool, RestoreError> {
         Ok(self.entries()?.is_empty())
     }
@@ -71,7 +72,9 @@ impl<'a> ReplicaDir<'a> {
         if !self.is_mount_point {
             return Ok(!entries.is_empty());
         }
-        // Entries that were already moved up are no longer in the staging directory.
+        // An interrupted installation may already have moved some staged entries into the mount
+        // point. Those are no longer in the staging directory, so only a name that is in both
+        // places is a conflict.
         let staged_names = list_names(&self.staging_dir())?;
         Ok(entries.iter().any(|name| staged_names.contains(name)))
     }
@@ -107,7 +110,7 @@ impl<'a> ReplicaDir<'a> {
 }
 
 /// Lists a directory; empty if it does not exist. The identity file and then the marker file come
-/// last.
+/// last, so that `move_all` moves them last.
 fn list_names(dir: &Path) -> Result<Vec<OsString>, RestoreError> {
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),

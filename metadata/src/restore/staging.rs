@@ -1,10 +1,10 @@
 //! Builds one restored replica: loads its tables, prepares them for restart, and initializes each
 //! log to start after the last applied entry.
 //!
-//! A child group (one created by a split) starts as it would on any replica: from its own tables,
-//! or from a copy of its parent as of the split. If the parent group had not applied the split yet
-//! on the surviving replica, the child starts later, once the split is applied
-//! (`metadata/src/server/splits/follow.rs`).
+//! A child group (one created by a split) is built as it would be on a running replica: from its
+//! own tables, or from a copy of its parent as of the split. If the parent group had not applied
+//! the split yet on the surviving replica, the child starts only after the restart, once the parent
+//! has applied the split (`metadata/src/server/splits/follow.rs`).
 
 use super::survivor::copy_tables;
 use super::{ComparisonTotals, Mismatch, ReplicaLocation, RestoreError, RestoreSource, Survivor};
@@ -31,7 +31,7 @@ pub(super) struct StagedReplica {
     dir: PathBuf,
     database: Arc<Database>,
     groups: Vec<Tables>,
-    /// Child groups that have not started yet, with their parents.
+    /// Maps each child group that has not started yet to its parent.
     pending_splits: BTreeMap<u16, MetaGroupId>,
 }
 
@@ -142,8 +142,9 @@ impl StagedReplica {
             ),
             RestoreSource::Replica(_) => (None, Vec::new()),
         };
-        // In a backup, all groups have committed the same fences (changes from group 0). On a
-        // surviving replica, they may differ.
+        // Fences are the numbered changes that group 0 forwards to all other groups. In a backup,
+        // all groups have committed the same fences. On a surviving replica they may differ, so
+        // collect each group's last fence, from which forwarding will resume.
         let mut last_fences = Vec::new();
         let started_groups = (0..)
             .zip(&self.groups)
@@ -193,9 +194,9 @@ impl StagedReplica {
         Ok(())
     }
 
-    /// For each child group that has not started, finds the split fence among its parent's pending
-    /// fences, and makes the child resume with the fence after that one. Returns the first group
-    /// that cannot resume.
+    /// For each child group that has not started, finds the fence that announces its split among
+    /// the parent's uncommitted fences, and makes group 0 forward only later fences to the child.
+    /// Returns the first group for which that is impossible, if any.
     fn resume_splits(
         &self,
         cluster_tables: &mut dyn TableMut,
@@ -245,8 +246,9 @@ impl StagedReplica {
         Ok(totals)
     }
 
-    /// Starts each log after the tables' last applied entry, in that entry's term. Pending child
-    /// groups get no log, which marks them as not started.
+    /// Initializes each group's Raft log as empty and purged up to the tables' last applied entry,
+    /// with a vote in that entry's term. Child groups in `pending_splits` get no log, which marks
+    /// them as not started.
     pub(super) fn init_logs(&self) -> Result<(), RestoreError> {
         for (group, tables) in (0..).zip(&self.groups) {
             tables

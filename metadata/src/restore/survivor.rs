@@ -2,8 +2,8 @@
 //!
 //! The survivor's log may end with entries that it does not know to be committed. Some of those
 //! entries may have been committed and acknowledged, so all of them are applied. Entries that only
-//! the other replicas had are lost. Opening the survivor modifies its directory no more than a
-//! normal start would.
+//! the other replicas had are lost. Opening the survivor makes only those changes to its directory
+//! that a normal start would make.
 
 use super::RestoreError;
 use crate::raft::{Tables, last_applied_id, members, tables_dir};
@@ -61,7 +61,8 @@ impl Survivor {
         let mut groups = BTreeMap::new();
         for group in (0..=identity.index_groups).chain(split_groups) {
             let to_error = |error| RestoreError::Survivor { group, error };
-            // A group need not be hosted on every replica.
+            // The group may have been moved to other replicas, in which case it cannot be restored
+            // from this one.
             let has_moved_away = |log: &LoadedLog| {
                 log.departure.is_some() && log.last_log_id.or(log.last_purged).is_none()
             };
@@ -185,9 +186,10 @@ impl Survivor {
     /// Like `copy_to`, for a group created by a split. Blocks.
     ///
     /// If the child has not started on this replica, its state is derived from the parent's tables
-    /// and log. `parent_tables` must hold the parent's fully replayed state. Returns `false` if
-    /// that state does not include the split yet. In that case `child_tables` is a copy of the
-    /// parent, to which the parent's later entries can be applied.
+    /// and log. `parent_tables` must hold the parent's fully replayed state. Returns `true` if
+    /// `child_tables` now holds the child's own state. Returns `false` if the parent has not
+    /// applied the split yet; `child_tables` is then a copy of the parent, to which the parent's
+    /// later entries can be applied.
     pub(super) fn copy_split_child_to(
         &self,
         child: MetaGroupId,
@@ -220,8 +222,8 @@ impl Survivor {
                     && last_applied.is_some_and(|last_applied| last_applied.index <= split_index)
             })
         };
-        // Start from stored tables that have applied nothing after the split's log entry. These are
-        // either the copy of the parent that was made for the split, or the parent's own tables.
+        // Start from stored tables that have applied nothing after the split's log entry: either
+        // the copy of the parent that was made for the split, or the parent's own tables.
         let split_copy = self.open_split_copy(child).map_err(to_error)?;
         for source_tables in split_copy
             .iter()
@@ -281,8 +283,9 @@ impl Survivor {
         visit: &mut dyn FnMut(Vec<Entry>) -> Result<(), RestoreError>,
     ) -> Result<(), RestoreError> {
         let mut next_index = last_applied.map_or(0, |log_id| log_id.index);
-        // If the tables came from another replica's snapshot, this log may conflict with them. In
-        // that case, none of the log may be applied.
+        // If the tables came from another replica's snapshot, the local log may have a different
+        // entry at their last applied index. The log's later entries are then stale too, and must
+        // not be applied.
         let entries_at_applied = self
             .database
             .read_entries(group, next_index, next_index + 1)?;

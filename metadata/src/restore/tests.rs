@@ -1,5 +1,5 @@
 //! Tests of restoring from a surviving replica whose log is ahead of its tables. The log holds
-//! unapplied backups, or a split whose child has not started.
+//! unapplied `StartBackup` commands, or a split whose child group has not started.
 
 use super::*;
 use crate::raft::{Tables, tables_dir};

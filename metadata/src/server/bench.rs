@@ -1,6 +1,7 @@
 //! On-disk metadata groups without the rest of a replica, for benchmarks. `tenfour bench scale`
-//! fills such groups to measure how costs grow with size. `tenfour-chaos split` fills the groups of
-//! stopped replicas. After a restart, those replicas continue from the last entry applied here.
+//! fills such groups to measure how costs grow with size. `tenfour-chaos split` uses this module to
+//! add objects to stopped replicas, which continue from the last entry applied here when they
+//! restart.
 //!
 //! The state machines, tables and failure detector are the production code. There is no Raft, log
 //! or network, so millions of entries can be applied in minutes.
@@ -96,7 +97,7 @@ impl Table for CountingTable<'_> {
     }
 }
 
-/// The state machine of one of metadata groups 1..n, over its tables on disk.
+/// The state machine and on-disk tables of a metadata group that stores objects.
 pub struct IndexGroup(GroupState);
 
 impl IndexGroup {
@@ -158,8 +159,8 @@ impl IndexGroup {
     }
 }
 
-/// The cluster configuration group (group 0) over its on-disk tables, with the leader's record of
-/// node heartbeats.
+/// The state machine and on-disk tables of the cluster configuration group (group 0), together with
+/// the node heartbeats that its leader keeps in memory.
 pub struct ClusterGroup {
     group: GroupState,
     cluster: Cluster,
@@ -196,7 +197,7 @@ impl ClusterGroup {
     }
 
     /// Applies group 0's pending change notifications (fences) to `object_group`, as the leader
-    /// would. It must be the cluster's only other metadata group.
+    /// would. `object_group` must be the cluster's only other metadata group.
     pub fn apply_fences(&mut self, object_group: &mut IndexGroup) -> io::Result<()> {
         let fences_result = self
             .group
@@ -231,8 +232,8 @@ impl ClusterGroup {
             .map_err(io::Error::other)
     }
 
-    /// Measures the time to decode the changed state, as each replica does after every entry of
-    /// group 0.
+    /// Measures the time to refresh the in-memory cluster map and config from the tables, as each
+    /// replica does after every entry of group 0.
     pub fn measure_view_refresh(&self) -> io::Result<Duration> {
         let started = Instant::now();
         self.cluster.local_view().map_err(io::Error::other)?;
@@ -280,8 +281,8 @@ impl ClusterGroup {
         Ok(encoded_bytes)
     }
 
-    /// Runs the failure detector once, `leader_uptime` after the start of leadership. Returns its
-    /// commands and the time taken.
+    /// Runs the failure detector once, `leader_uptime` after the start of leadership. Returns the
+    /// commands that it would propose, and the time taken.
     pub fn run_failure_detector(
         &self,
         leader_uptime: Duration,
@@ -323,8 +324,8 @@ impl GroupState {
         })
     }
 
-    /// Applies commands as log entries, and returns the time taken. The new entries use the term of
-    /// the last applied entry and the indexes after it, so that no existing log entry is newer.
+    /// Applies commands as log entries, and returns the time taken. The new entries continue from
+    /// the last applied entry, in the same term.
     fn apply(&mut self, envelopes: &[impl Serialize]) -> io::Result<Duration> {
         let entries = envelopes.chunks(COMMANDS_PER_ENTRY).map(|commands| {
             let mut batch_builder = BatchBuilder::new();

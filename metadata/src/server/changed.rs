@@ -1,5 +1,6 @@
-//! Determines which parts of the cluster configuration group (group 0) must be decoded again after
-//! a log entry is applied. The map and the config can be large, and most entries change neither.
+//! Determines which parts of the state of the cluster configuration group (group 0) must be decoded
+//! again to refresh the in-memory copy after a log entry is applied. The cluster map and the config
+//! can be large, and most entries change neither.
 //!
 //! Every new map or config is announced to the other metadata groups by a fence: a numbered
 //! notification that each of them commits. The recent fences therefore show what has changed.
@@ -28,7 +29,8 @@ impl ChangedParts {
         config: true,
     };
 
-    /// Compares the `previous` state with the state of `table`, whose overview is `current`.
+    /// Returns what may have changed between the overviews `previous` and `current`. `table` must
+    /// hold the state that `current` describes.
     pub(super) fn between(
         previous: &ClusterOverview,
         current: &ClusterOverview,
@@ -42,8 +44,8 @@ impl ChangedParts {
         if previous_fence == current_fence {
             return Ok(Self::NOTHING);
         }
-        // Fences can only be read as one group's list of pending fences. Find a group for which all
-        // the new fences are still pending.
+        // Fences can be read only through `pending_fences`, which lists those that one group has
+        // not committed yet. Find a group that has committed none of the new fences.
         let lagging_groups = current
             .committed_fences
             .iter()

@@ -1,8 +1,9 @@
 //! This replica's view of the cluster configuration group (group 0): the cached decoded state, and
-//! the latest heartbeats.
+//! the latest heartbeats of nodes and gateways.
 //!
-//! Only reads through [`Cluster::evaluate_query`] are linearizable, since they follow a `ReadIndex`
-//! round. All other reads return what this replica has applied so far, which may be stale.
+//! Only reads through [`Cluster::evaluate_query`] are linearizable, since it is called after a
+//! `ReadIndex` round has confirmed the leader. All other reads return what this replica has applied
+//! so far, which may be stale.
 
 use crate::raft::StateMachine;
 use crate::server::changed::ChangedParts;
@@ -32,7 +33,8 @@ use tenfour_types::shard_service::DiskStatus;
 use tenfour_types::{ConfigVersion, DiskId, Epoch, LeaseId, NodeId};
 use tokio::sync::{Notify, watch};
 
-/// Time after which a gateway's report of its handles is dropped. Gateways report every two seconds.
+/// Time after which a gateway's report of its open object handles (`HandleUsage`) is discarded.
+/// Gateways report every two seconds.
 const HANDLE_REPORT_TTL: Duration = Duration::from_secs(10);
 
 /// The decoded state of group 0 at one log index.
@@ -47,14 +49,16 @@ pub(super) struct ClusterView {
     pub(super) locations: Option<Locations>,
 }
 
-/// The versions whose changes are reported to subscribers (see `subscribe_versions`).
+/// The version numbers and counters of group 0's state that subscribers can watch (see
+/// `subscribe_versions`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct WatchedVersions {
     pub(super) epoch: Epoch,
     pub(super) config: ConfigVersion,
-    /// The highest fence number that all metadata groups other than group 0 have committed.
+    /// The highest fence (numbered change that group 0 forwards) that all other metadata groups
+    /// have committed.
     pub(super) last_completed_fence: u64,
-    /// Number of the last requested scrub.
+    /// Sequence number of the most recent scrub request.
     pub(super) last_scrub_request: u64,
 }
 
@@ -88,13 +92,14 @@ pub(super) struct Cluster {
     /// When each lease's holder last sent a heartbeat. Until the first heartbeat, this is the time
     /// when this leader first saw the lease. Maintained only on the leader.
     pub(super) lease_heartbeats: Mutex<BTreeMap<LeaseId, Instant>>,
-    /// Each gateway's last report of its handles, with the time of its arrival.
+    /// Each gateway's last report of its open object handles, with the time of its arrival, keyed
+    /// by gateway name.
     handle_reports: Mutex<BTreeMap<String, (Instant, HandleUsage)>>,
     /// Cluster-wide repair throughput. Maintained only on the leader.
     pub(super) repair_rate: Mutex<RepairRate>,
     suspect_after: Duration,
-    /// How long a node may be silent before it is marked out. This copy is only used for status
-    /// reports; the failure detector enforces the timeout.
+    /// How long a node may send no heartbeats before it is marked out. This copy of the setting is
+    /// only used for status reports; the failure detector enforces the timeout.
     out_after: Option<Duration>,
     pub(super) feature_levels: FeatureLevels,
     /// Signalled on the leader by [`ClusterQuery::RefreshTime`].
@@ -127,7 +132,8 @@ impl Cluster {
         }
     }
 
-    /// Evaluates a query against a view of the table.
+    /// Evaluates a query against `table`, which holds group 0's state at the Raft log index
+    /// `applied_index`.
     pub(super) fn evaluate_query(
         &self,
         table: &dyn Table,
@@ -355,8 +361,8 @@ impl Cluster {
             splits,
             locations,
         });
-        // Update the history before publishing the view, since watchers request the changes
-        // immediately.
+        // Update the history before publishing the view, since clients that learn of a new version
+        // immediately request the deltas that lead to it.
         let mut history = self.history.lock();
         let cached_view: Option<Arc<ClusterView>> = self.view.lock().clone();
         if cached_view
@@ -379,7 +385,8 @@ impl Cluster {
         self.versions.subscribe()
     }
 
-    /// Notifies the watchers whenever an applied entry changes one of the [`WatchedVersions`].
+    /// Notifies the subscribers whenever an applied entry changes one of the [`WatchedVersions`].
+    /// Runs until the group stops.
     pub(super) async fn publish_applied_versions(self: Arc<Self>) {
         let mut applied_index_rx = self.machine.subscribe_applied();
         loop {

@@ -1,5 +1,6 @@
-//! The greeting that replicas exchange before there is a leader. It carries a replica's identity
-//! and the members that it knows of.
+//! The `Identify` request, with which replicas query each other without needing a leader. The
+//! response, a [`Greeting`], says whether the replica belongs to a cluster, and which members it
+//! knows of.
 
 use crate::server::ReplicaCore;
 use serde::{Deserialize, Serialize};
@@ -12,7 +13,7 @@ pub(super) const GREET_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Delay before retrying an unresponsive replica.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A replica's description of its own state.
+/// A replica's response to an `Identify` request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Greeting {
     /// Whether the replica belongs to a bootstrapped cluster.
@@ -36,7 +37,7 @@ pub(super) fn local_greeting(core: &ReplicaCore) -> Greeting {
     }
 }
 
-/// The identity and greeting of the replica at an address.
+/// The id, incarnation and greeting of the replica that responded at an address.
 pub(super) struct GreetedPeer {
     pub(super) id: u64,
     pub(super) incarnation: u128,

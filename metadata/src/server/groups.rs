@@ -21,11 +21,11 @@ pub(crate) struct Groups {
 /// The metadata groups that are not running on this replica.
 #[derive(Default)]
 struct AbsentGroups {
-    /// Groups that this replica used to host.
+    /// Groups that this replica used to host, but that have moved to other replicas.
     departed_groups: BTreeSet<u16>,
     /// Departed groups whose data has been removed.
     cleaned_up_groups: BTreeSet<u16>,
-    /// Groups that this replica must start, because their leaders consider it a member.
+    /// Groups that this replica must start, because their leaders have contacted it as a member.
     requested_groups: BTreeSet<u16>,
 }
 
@@ -51,7 +51,7 @@ impl Groups {
         }
     }
 
-    /// Returns the maximum number of groups.
+    /// Returns the maximum number of groups, including group 0.
     pub(super) fn capacity() -> usize {
         usize::from(INDEX_GROUPS_MAX) + 1
     }
@@ -68,7 +68,8 @@ impl Groups {
         }
     }
 
-    /// Takes the start lock. Returns `None` if the group is already running or awaits cleanup.
+    /// Takes the start lock. Returns `None` if the group is already running, or if it has moved
+    /// away and its old data is not removed yet.
     pub(super) async fn lock_for_start(
         &self,
         group_id: u16,
@@ -91,7 +92,7 @@ impl Groups {
         self.index_groups.write().insert(group_id, Arc::new(group));
     }
 
-    /// Unregisters a departing group, so that lookups no longer find it.
+    /// Unregisters a group that has moved to other replicas, so that lookups no longer find it.
     pub(super) fn remove(&self, group_id: u16) {
         let mut absent_groups = self.absent_groups.lock();
         absent_groups.departed_groups.insert(group_id);
@@ -114,7 +115,7 @@ impl Groups {
             .collect()
     }
 
-    /// Whether this replica used to host the group.
+    /// Whether the group has moved off this replica, and has not returned.
     pub(super) fn has_departed(&self, group_id: u16) -> bool {
         self.absent_groups
             .lock()

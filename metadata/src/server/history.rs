@@ -1,8 +1,8 @@
-//! Recent changes to the map and the config, so that clients can receive deltas instead of full
-//! copies.
+//! Recent changes to the cluster map and the config, so that clients can receive deltas instead of
+//! full copies.
 //!
-//! Invariant: the steps (deltas between consecutive versions) are contiguous, and their total size
-//! is at most half that of the full map or config.
+//! Invariant: each retained delta starts at the version where the previous one ends, and their
+//! total size is at most half that of the full map or config.
 
 use serde::Serialize;
 use std::collections::VecDeque;
@@ -11,7 +11,7 @@ use tenfour_metadata_client::api::{Config, Delta};
 use tenfour_placement::{ClusterMap, MapDelta};
 use tenfour_types::{ConfigVersion, Epoch, Wire};
 
-/// Maximum number of steps retained.
+/// Maximum number of deltas retained, for the map and for the config separately.
 const STEPS_MAX: usize = 256;
 
 /// Deltas between the versions that this replica has seen.
@@ -66,8 +66,8 @@ impl History {
         }
     }
 
-    /// Returns the deltas from `epoch` to the newest, or `None` if the history has no step from
-    /// that epoch.
+    /// Returns the deltas from `epoch` to the newest epoch, or `None` if no retained delta starts
+    /// at `epoch`.
     pub(super) fn map_deltas_since(&self, epoch: Epoch) -> Option<Vec<Arc<MapDelta>>> {
         self.map.deltas_since(epoch.0)
     }
@@ -79,7 +79,7 @@ impl History {
 }
 
 impl<T: Serialize> DeltaChain<T> {
-    /// Appends a step, and drops the oldest steps as the limits require. `full_bytes` is the
+    /// Appends a delta, and drops the oldest deltas as the limits require. `full_bytes` is the
     /// encoded size of the new map or config.
     fn add(&mut self, (from_version, to_version): (u64, u64), delta: T, full_bytes: usize) {
         let Self(steps) = self;

@@ -2,10 +2,11 @@
 //! once all processes support a newer level.
 //!
 //! To learn the supported levels, the leader queries the replicas and reads the heartbeats of all
-//! nodes that are not marked out. It also checks the levels of its other clients, mainly gateways.
-//! It sees all gateways, because each connects to every replica in turn. A down node blocks the
-//! upgrade, since it may return with its old release. After the upgrade, an older process that
-//! connects gets a version error instead of responses that it might not understand.
+//! nodes that are not marked out. It also checks the level that each other client, typically a
+//! gateway, sends when it connects. The leader sees all gateways, because each gateway connects to
+//! every replica in turn. A down node blocks the upgrade, since it may return with its old release.
+//! After the upgrade, an older process that connects gets a version error instead of responses that
+//! it might not understand.
 
 use crate::raft_types::Replica;
 use crate::server::ReplicaCore;
@@ -24,13 +25,14 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// gateway connects to the leader at least once within this period.
 const QUIET_PERIOD: Duration = Duration::from_secs(60);
 
-/// The levels that other processes support, as known to this replica.
+/// The feature levels that other processes support, as known to this replica.
 #[derive(Default)]
 pub(super) struct FeatureLevels {
     /// The cluster's level, as applied on this replica.
     cluster_level: AtomicU16,
     node_levels: Mutex<BTreeMap<NodeId, Level>>,
-    /// Number of connections from clients with a lower maximum level than this process.
+    /// Number of open connections from clients whose highest supported feature level is below this
+    /// process's.
     older_client_count: AtomicUsize,
     /// Descriptions of the processes that block an upgrade; `None` until this replica has become
     /// the leader and checked all processes.
@@ -65,7 +67,8 @@ impl FeatureLevels {
         self.cluster_level.fetch_max(level.0, Ordering::Relaxed);
     }
 
-    /// Returns the error message for a process that does not support the cluster's level.
+    /// Returns an error message if a process whose highest supported level is `max_level` is too
+    /// old for the cluster.
     pub(super) fn rejection_reason(&self, max_level: Level) -> Option<String> {
         let cluster_level = Level(self.cluster_level.load(Ordering::Relaxed));
         (max_level < cluster_level).then(|| {
@@ -175,7 +178,7 @@ async fn raise_level(core: &ReplicaCore) {
     }
 }
 
-/// Returns each replica's maximum level, or `None` for those that do not respond.
+/// Returns each replica's highest supported feature level, or `None` for those that do not respond.
 async fn replica_levels(
     core: &ReplicaCore,
     members: impl Iterator<Item = (&u64, &Replica)>,
@@ -195,8 +198,8 @@ async fn replica_levels(
     levels_by_replica
 }
 
-/// Returns the lowest level among a new cluster's replicas, or `None` if one of them does not
-/// respond.
+/// Returns the highest feature level that all replicas of a new cluster support, or `None` if one
+/// of them does not respond.
 pub(super) async fn lowest_level(
     core: &ReplicaCore,
     members: &BTreeMap<u64, Replica>,

@@ -54,8 +54,8 @@ use tenfour_types::{ClusterId, HostPort, MetaGroupId};
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 
-/// Default size limit of the log archive. The archive also never uses more than a sixteenth of its
-/// disk's free space.
+/// Default size limit of the log archive, which keeps purged Raft log entries for lagging replicas.
+/// The archive also never uses more than a sixteenth of its disk's free space.
 pub const LOG_ARCHIVE_BYTES_DEFAULT: u64 = 4 << 30;
 /// Interval between checks for failed groups and for logs that need a checkpoint.
 const MONITOR_INTERVAL: Duration = Duration::from_millis(500);
@@ -81,7 +81,7 @@ pub struct MetadataServerConfig {
     /// Number of metadata groups at bootstrap, not counting group 0. Splits add more later.
     pub index_group_count: u16,
     /// Allows this replica to bootstrap a new cluster, with all of `peers` as members. It does so
-    /// only if no peer reports an existing cluster and the data directory holds none.
+    /// only if no peer reports an existing cluster and the data directory holds no cluster state.
     pub bootstrap: bool,
     /// Marker files outside `dir`, which each replica creates once the cluster is bootstrapped. A
     /// replica never bootstraps again while one of these files exists.
@@ -96,10 +96,10 @@ pub struct MetadataServerConfig {
     /// Time without a heartbeat after which a node is marked down.
     pub node_down_after: Duration,
     /// Time without a heartbeat after which a down node is marked out and its shards are rebuilt
-    /// elsewhere. With `None`, only an operator can do so.
+    /// elsewhere. With `None`, only an operator can mark a node out.
     pub node_out_after: Option<Duration>,
     /// Time without contact after which a gateway's lease is ended, so that it no longer blocks
-    /// garbage collection. With `None`, only an operator can do so.
+    /// garbage collection. With `None`, only an operator can end a silent gateway's lease.
     pub gateway_out_after: Option<Duration>,
     /// Raft timeouts and intervals.
     pub timing: RaftTiming,
@@ -212,17 +212,19 @@ impl ReplicaCore {
         self.groups.cluster_group()
     }
 
-    /// Returns the metadata groups 1..n known at startup, including those hosted on other replicas.
+    /// Returns the metadata groups other than group 0 that were known at startup, including those
+    /// hosted on other replicas.
     fn index_groups(&self) -> impl Iterator<Item = MetaGroupId> + '_ {
         self.startup_groups.iter().copied()
     }
 
-    /// Looks up a member of group 0 in the local membership.
+    /// Looks up a member of group 0, according to this replica's copy of the membership.
     fn member(&self, id: u64) -> Option<Replica> {
         self.cluster_group().member(id)
     }
 
-    /// Returns the addresses of all members of group 0, from the local membership.
+    /// Returns the addresses of all members of group 0, according to this replica's copy of the
+    /// membership.
     fn replica_addresses(&self) -> Vec<HostPort> {
         member_addresses(&self.cluster_group().raft.metrics().borrow())
     }
@@ -238,8 +240,8 @@ impl ReplicaCore {
         ))
     }
 
-    /// For a group that is not running on this replica, returns whether a split will create it
-    /// locally. Otherwise it can only be copied from other replicas.
+    /// For a group that is not running on this replica, returns whether a split will create it here
+    /// from the local copy of its parent. If not, the group can only be copied from other replicas.
     fn is_created_by_split(&self, view: &ClusterView, group: MetaGroupId) -> bool {
         let may_host = |locations: &Locations| locations.may_host(group, self.id);
         !self.groups.has_departed(group.0) && view.locations.as_ref().is_none_or(may_host)
@@ -354,8 +356,9 @@ impl MetadataServer {
         }
     }
 
-    /// Flushes the tables, and purges the log entries that they cover. This also happens
-    /// periodically.
+    /// Requests a checkpoint of every group, without waiting for it. A checkpoint flushes the
+    /// tables, so that the log entries that they cover can be purged. Checkpoints also happen
+    /// automatically.
     pub async fn checkpoint(&self) {
         for group in self.core.groups.iter() {
             group.request_checkpoint().await;

@@ -1,7 +1,7 @@
-//! Repair throughput over the last minute, computed from the progress that nodes report.
+//! Repair throughput over the last minute, computed from the byte counters that nodes report.
 //!
-//! Bytes repaired before a node's first report do not count. After a restart, a node's counter
-//! starts from zero.
+//! A node's first report only sets its baseline. A counter that decreases means that the node has
+//! restarted, and counts from zero again.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -54,7 +54,8 @@ impl RepairRate {
 
     /// Returns bytes per second, or `None` if the rate is unknown or zero.
     pub(super) fn bytes_per_second(&self) -> Option<u64> {
-        // Exclude the idle time before repair started.
+        // Exclude the idle time before repair started: measure from the last sample that still has
+        // the oldest sample's total.
         let (last_sample, initial_total) = (self.samples.back()?, self.samples.front()?.1);
         let start_sample = self
             .samples

@@ -1,5 +1,5 @@
-//! Reclaims the disk space of deleted rows, such as after a split or after a large bucket was
-//! emptied.
+//! Reclaims the disk space of deleted metadata rows, for example after a metadata group was split
+//! or a large bucket was emptied.
 
 use crate::server::ReplicaCore;
 use crate::store::Database;
@@ -9,10 +9,10 @@ use tenfour_types::{MetaGroupId, Scaled};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Free disk space that compaction must leave, because the replica exits if it cannot write its
-/// log. This is twice the minimum free space that a split's copy requires.
+/// log. This is twice the free space that a group split requires for its copy of the group.
 const FREE_BYTES_MIN: u64 = 1 << 30;
 
-/// Runs until the replica stops.
+/// Periodically compacts the tables of every local group. Runs until the replica stops.
 pub(super) async fn run(core: Arc<ReplicaCore>, database: Arc<Database>) {
     loop {
         tokio::time::sleep(POLL_INTERVAL.scaled()).await;

@@ -15,8 +15,8 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 static USED_PORTS: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
 
-/// Returns an address with a port that was not returned before. The loopback IP address is specific
-/// to this process, so that other processes do not take the port.
+/// Returns an address with a port that this function has not returned before. The loopback IP
+/// address is derived from the process id, so that other test processes cannot take the port.
 pub(crate) fn free_address() -> SocketAddr {
     let [.., pid_high_byte, pid_middle_byte, pid_low_byte] = std::process::id().to_be_bytes();
     let host = Ipv4Addr::new(

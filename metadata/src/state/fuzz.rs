@@ -1,12 +1,12 @@
-//! Fuzz targets for the state machine's commands and rows. Ordinary tests replay them over
-//! `fuzz/corpus`.
+//! Fuzz targets for the state machine's commands and rows. The unit tests also run them on the
+//! inputs in `fuzz/corpus`.
 //!
 //! If applying a command panics or corrupts a table, every replica stops at that log entry, even
-//! after a restart. The state machine must therefore reply to any sequence of commands that a
-//! client can send.
+//! after a restart. The state machine must therefore produce a reply for any sequence of commands
+//! that a client can send.
 //!
-//! Each function takes arbitrary bytes, panics if an invariant is violated, and returns whether any
-//! of the input could be decoded.
+//! Each fuzz target takes arbitrary bytes, panics if an invariant is violated, and returns whether
+//! any of the input could be decoded.
 
 use super::rows::{
     self, BucketFence, CompletedRow, CompletedVersionRow, GroupHead, LeaseRow, ManifestHead,
@@ -26,9 +26,10 @@ use tenfour_metadata_client::api::{ClusterEnvelope, Envelope, User};
 use tenfour_types::{CommandId, ConfigVersion, LeaseId, Manifest, MetaGroupId, StripeRow};
 
 const GROUP: MetaGroupId = MetaGroupId(1);
-/// Maximum steps per input: enough for a scenario, and few enough to run many inputs per second.
+/// Maximum number of steps (commands or queries) per input: enough for a scenario, and few enough
+/// to run many inputs per second.
 const STEPS_MAX: usize = 48;
-/// Longest key that every store accepts.
+/// Longest row key that every table backend accepts.
 const KEY_BYTES_MAX: usize = u16::MAX as usize;
 /// The first byte of each step selects a query (`QUERY_TAG`) or a command (`COMMAND_TAG`).
 const QUERY_TAG: u8 = 0;
@@ -38,7 +39,8 @@ const PLACEMENT_GROUPS_MAX: u32 = 8;
 const INDEX_GROUPS_MAX: u16 = 4;
 const NODES_MAX: usize = 24;
 
-/// Runs a sequence of commands and queries against a metadata group that has leases 1 and 2.
+/// Runs a sequence of commands and queries against an object metadata group in which leases 1 and 2
+/// have been granted.
 pub fn index_commands(mut bytes: &[u8]) -> bool {
     let mut test_group = TestGroup::new();
     for (fence_number, lease) in [(1, LeaseId(1)), (2, LeaseId(2))] {
@@ -169,8 +171,8 @@ impl TestGroup {
         );
     }
 
-    /// Sends a command. If it is a client command and succeeds, checks that repeating it returns
-    /// the same reply and changes nothing.
+    /// Applies a command. If it is a client command that is deduplicated by its id, and it
+    /// succeeds, checks that repeating it returns the same reply and writes no rows.
     fn send_and_check_retry(&mut self, envelope: &Envelope<IndexCommand>) {
         let (first_reply, _) = self.send(envelope);
         let is_client_command = !matches!(
@@ -195,7 +197,7 @@ impl TestGroup {
         }
     }
 
-    /// Returns the reply and the number of rows written.
+    /// Applies a command as the next log entry. Returns the reply and the number of rows written.
     fn send(&mut self, envelope: &Envelope<IndexCommand>) -> (IndexReply, usize) {
         self.log_index += 1;
         let mut overlay = Overlay::new(&self.table);
@@ -276,8 +278,8 @@ fn check_upload_key(key: &[u8]) -> bool {
     })
 }
 
-/// Checks that a version row round-trips. The length is not checked, since a row stored with fewer
-/// attributes may grow when re-encoded.
+/// Checks that a version row round-trips. Unlike `round_trips`, does not check the encoded length,
+/// since a row that was stored with fewer attribute fields may grow when re-encoded.
 fn check_version_row(bytes: &[u8]) -> bool {
     let Ok(row) = VersionRow::decode(bytes) else {
         return false;
@@ -338,7 +340,8 @@ mod tests {
         VersionId, VersionRef, Versioning,
     };
 
-    /// A new version in a versioned bucket, with an event notification.
+    /// Returns the parameters for a new object version in a versioned bucket, with an event
+    /// notification.
     fn new_version(attributes: Attributes, kind: EventKind) -> NewVersion {
         let [user, address, request_id, bucket, owner, rule, target] =
             ["root", "::1", "R1", "b", "root", "all", "queue"].map(str::to_owned);
@@ -362,7 +365,8 @@ mod tests {
         }
     }
 
-    /// A seed with the commands that change versions and all queries that read them.
+    /// Builds a seed input with the commands that change object versions and all queries that read
+    /// them.
     fn versions_seed() -> Vec<u8> {
         let locked_attributes = Attributes {
             tags: vec![("a".into(), "b".into())],
@@ -433,8 +437,9 @@ mod tests {
                 },
             )
         };
-        // `first_version` is created at log index 5. The four earlier entries are two fences and
-        // the first PUT, which is sent twice.
+        // `first_version` is created by the first `PutVersion`, at log index 5. The four earlier
+        // entries are the two lease fences and the `PutObject`, which is applied twice to check
+        // retries.
         let (first_version, bucket) = (VersionId::new(5, 1 << 40), BUCKET);
         let versions_request = |bucket, delimiter: Option<&str>, start_after| {
             let delimiter = delimiter.map(str::to_owned);
@@ -530,7 +535,7 @@ mod tests {
         ])
     }
 
-    /// A seed in which a multipart upload completes as a version.
+    /// Builds a seed input in which a multipart upload completes in a versioned bucket.
     fn completed_version_seed() -> Vec<u8> {
         let upload = UploadId(id(1, 1));
         let complete_step = |sequence| {
@@ -842,8 +847,8 @@ mod tests {
                 },
             ),
         ]);
-        // Regression test: a client can send any fence. A `Slots` fence with too few key slots used
-        // to stop every replica.
+        // Regression test: a client can send any fence. A `Fence::Slots` with too few key slots
+        // used to stop every replica.
         let short_slots_seed = concat_steps(&[
             fence_step(3, Fence::Slots(vec![GROUP])),
             put_step(1, "k", 5),

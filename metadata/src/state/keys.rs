@@ -10,9 +10,11 @@ use tenfour_types::{
     ShardIndex, StripeId, UploadId, VersionId,
 };
 
-/// First key byte of the rows in `Space::State`. Each comment names the metadata groups that store
-/// the row. It then describes the row as "rest of the key → value". A description without an arrow
-/// gives only the value if the tag is the whole key, and only the key if the value is empty.
+/// First key byte of the rows in `Space::State`.
+///
+/// Each comment names the metadata groups that store the row, and then describes the row as "rest
+/// of the key → value". A comment without an arrow describes either the value of a row whose whole
+/// key is the tag, or the key of a row whose value is empty.
 pub(super) mod tag {
     /// Groups 1..n: the `GroupHead`.
     pub(in crate::state) const HEAD: u8 = 1;
@@ -22,7 +24,8 @@ pub(super) mod tag {
     pub(in crate::state) const LEASE: u8 = 3;
     /// Groups 1..n: bucket → `BucketFence`.
     pub(in crate::state) const BUCKET_FENCE: u8 = 4;
-    /// Groups 1..n: epoch, placement group, shard index → the moved slot's old and new disk.
+    /// Groups 1..n: epoch, placement group, shard index → the old and new disk of a placement group
+    /// slot that moved in that epoch.
     pub(in crate::state) const MOVE: u8 = 5;
     /// Groups 1..n: the epochs whose slot moves are still stored.
     pub(in crate::state) const MOVE_EPOCHS: u8 = 6;
@@ -38,7 +41,7 @@ pub(super) mod tag {
     pub(in crate::state) const TIME: u8 = 11;
     /// Groups 1..n: event target, event number → undelivered `Event`.
     pub(in crate::state) const EVENT: u8 = 12;
-    /// Groups 1..n: the `Outbox` of events.
+    /// Groups 1..n: the `EventOutbox` (event counter and per-target backlogs).
     pub(in crate::state) const OUTBOX: u8 = 13;
     /// Groups 1..n: the `LifecycleScanProgress`.
     pub(in crate::state) const LIFECYCLE: u8 = 14;
@@ -52,8 +55,8 @@ pub(super) mod tag {
     pub(in crate::state) const LEAVING_USAGE: u8 = 18;
     /// Groups 1..n: the `CountProgress` of the keys that a pending split will move.
     pub(in crate::state) const LEAVING_COUNT_PROGRESS: u8 = 19;
-    /// Groups 1..n: the config version of the current slot assignment; absent before the first
-    /// split.
+    /// Groups 1..n: the config version at which the last split reassigned key slots; absent before
+    /// the first split.
     pub(in crate::state) const GROUPING_VERSION: u8 = 20;
     /// Groups 1..n: the groups that this group was split from. This group may reference their
     /// stripes.
@@ -65,7 +68,8 @@ pub(super) mod tag {
     pub(in crate::state) const SPLIT_AT: u8 = 23;
     /// Groups 1..n: the counts of stripes by shape (`ShapeCounter`).
     pub(in crate::state) const SHAPES: u8 = 24;
-    /// Groups 1..n: a replaced version, and the id of a pin that keeps it readable.
+    /// Groups 1..n: manifest version, pin id → (empty). A pin keeps an overwritten or deleted
+    /// version readable.
     pub(in crate::state) const PIN: u8 = 27;
     /// Groups 1..n: row kind, bucket, … → a row of the replication queue.
     pub(in crate::state) const REPLICATION: u8 = 29;
@@ -88,7 +92,8 @@ pub(super) mod tag {
     pub(in crate::state) const FENCE: u8 = 38;
     /// Group 0: metadata group → the last fence that the group has committed.
     pub(in crate::state) const FENCE_DONE: u8 = 39;
-    /// Group 0: sequence number → id of a command whose reply is stored for retries.
+    /// Group 0: reply sequence number → id of the command whose reply is stored. Used to evict the
+    /// oldest reply.
     pub(in crate::state) const REPLY_ORDER: u8 = 40;
     /// Group 0: lost disk → id of its replacement.
     pub(in crate::state) const REPLACED_DISK: u8 = 41;
@@ -115,9 +120,9 @@ pub(super) mod tag {
     pub(in crate::state) const SETTINGS: u8 = 50;
     /// Group 0: cluster time, in milliseconds since the Unix epoch.
     pub(in crate::state) const CLUSTER_TIME: u8 = 51;
-    /// Group 0: an IAM document and its name.
+    /// Group 0: IAM document name → the document's name and text.
     pub(in crate::state) const IDENTITY_DOCUMENT: u8 = 54;
-    /// Group 0: the revision of the last identity change.
+    /// Group 0: the revision of the last change to users or IAM documents.
     pub(in crate::state) const IDENTITIES_REVISION: u8 = 55;
     /// Group 0: bucket → the revision of its quota shares, if it has had a quota.
     pub(in crate::state) const QUOTA_SHARES_REVISION: u8 = 56;
@@ -270,8 +275,8 @@ pub(super) fn parse_stripe_index(key: &[u8]) -> Option<(StripeSelector, StripeId
     ))
 }
 
-/// Key prefix of an epoch's moves, optionally narrowed to a placement group, and further to one
-/// shard.
+/// Key prefix of the placement group slot moves of an epoch, optionally narrowed to one placement
+/// group, and further to one shard index.
 pub(super) fn moves(
     epoch: Epoch,
     group: Option<PlacementGroupId>,
@@ -340,10 +345,12 @@ pub(super) fn object(bucket: BucketId, key: &str) -> Vec<u8> {
 
 /// Flag in the bucket id of a row key: the row is a noncurrent version or a delete marker.
 const NONCURRENT_BIT: u64 = 1 << 62;
-/// Flag in the bucket id of a row key: the row points to a key's noncurrent null version or, together
-/// with `NONCURRENT_BIT`, to a noncurrent imported version.
+/// Flag in the bucket id of a row key: the row is a pointer. Alone, the flag marks a pointer to a
+/// noncurrent null version. Together with `NONCURRENT_BIT`, it marks a pointer to a noncurrent
+/// imported version.
 const POINTER_BIT: u64 = 1 << 61;
-/// Flag in the bucket id of a row key: the row is the tombstone of a key that is being imported.
+/// Flag in the bucket id of a row key: the row is an import tombstone, which protects a client's
+/// change to the key from a running import.
 const TOMBSTONE_BIT: u64 = 1 << 60;
 
 /// Whether the bucket id is small enough not to collide with the flag bits above.
@@ -355,7 +362,8 @@ pub(super) fn is_valid_bucket_id(bucket: BucketId) -> bool {
 pub(super) fn noncurrent(bucket: BucketId, key: &str, id: VersionId) -> Vec<u8> {
     let mut row_key = noncurrent_of_key(bucket, key);
     if id.foreign.is_some() {
-        // Imported versions are the oldest, so they sort after every possible order and nonce.
+        // Imported versions count as the oldest, so this prefix sorts them after every locally
+        // created version.
         row_key.extend_from_slice(&[u8::MAX; 16]);
     }
     row_key.extend_from_slice(&(!id.order).to_be_bytes());
@@ -479,7 +487,7 @@ pub(super) fn uploads_of_prefix(upload_tag: u8, bucket: BucketId, prefix: &str) 
     row_key
 }
 
-/// Appends escaped text to a row key, so that other fields can follow it.
+/// Appends escaped text and its terminator to a row key, so that other fields can follow it.
 pub(super) fn with_terminated_text(mut row_key: Vec<u8>, text: &str) -> Vec<u8> {
     append_escaped(&mut row_key, text);
     row_key.extend([0, 0]);

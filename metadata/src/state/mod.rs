@@ -2,9 +2,9 @@
 //!
 //! The state machine is deterministic: it uses no clock, no randomness, and no I/O except through
 //! the table. The same commands in the same order produce byte-identical rows on every replica. A
-//! command either takes full effect, or is rejected, in which case only its reply is recorded. A
-//! [`TableError`](crate::table::TableError) means that the store is broken, and that the
-//! uncommitted changes (the overlay) must be discarded.
+//! command either takes full effect, or is rejected, in which case at most its reply is recorded. A
+//! [`TableError`](crate::table::TableError) means that the store is broken: the caller must discard
+//! the overlay that holds the uncommitted changes.
 
 mod cluster;
 #[cfg(any(test, feature = "fuzzing"))]

@@ -1,5 +1,5 @@
-//! Row types and their encoding: one format version byte followed by postcard, like all stored
-//! data.
+//! Row types and their encoding. Like all stored data, a row is one format version byte followed by
+//! the postcard encoding of its value.
 
 use super::keys;
 use crate::table::{RowVisitor, ScanControl, Space, Table, TableError, TableMut};
@@ -18,8 +18,8 @@ const ROW_VERSION: u8 = 1;
 /// Format version of a row that has attributes before its manifest. Part of the on-disk format from
 /// cluster feature level 3 on.
 const ROW_WITH_ATTRIBUTES_VERSION: u8 = 2;
-/// Attributes stored by an older release lack the newer trailing fields. Before decoding them, this
-/// many zero bytes are appended, so that the missing fields decode as empty.
+/// Attributes stored by an older release lack the newer trailing fields. If decoding them fails, it
+/// is retried with this many zero bytes appended, so that the missing fields decode as empty.
 const ATTRIBUTES_PADDING_BYTES: usize = 64;
 
 /// The header row of a metadata group other than group 0. Every command reads this row, so it is
@@ -33,13 +33,14 @@ pub(super) struct GroupHead {
     pub(super) last_fence: u64,
     /// Map epoch as of the last fence.
     pub(super) epoch: Epoch,
-    /// The oldest map epoch that a commit may be based on. The slot moves of all later epochs are
-    /// still stored.
+    /// The oldest cluster map epoch that a commit may be based on. The placement group slot moves
+    /// of all later epochs are still stored.
     #[serde(rename = "moves_kept_after")]
     pub(super) oldest_accepted_epoch: Epoch,
-    /// The newest epoch in which a slot moved.
+    /// The newest epoch in which a placement group slot moved.
     pub(super) last_move_epoch: Epoch,
-    /// Data replaced at or below this log index has no readers left, and may be freed.
+    /// Data that was overwritten or deleted at or below this log index has no readers left, and may
+    /// be freed.
     pub(super) release_floor: u64,
     /// Everything queued for release below this log index has been freed.
     pub(super) freed_below: u64,
@@ -52,7 +53,8 @@ pub(super) struct LeaseRow {
     pub(super) ended_by_fence: Option<u64>,
     /// The progress last reported by the lease's gateway.
     pub(super) watermark: Watermark,
-    /// The stored replies to commands with a lower sequence number have been removed.
+    /// The recorded replies to this lease's commands with a lower sequence number have been
+    /// removed.
     pub(super) replies_pruned_below: u64,
 }
 
@@ -86,12 +88,12 @@ pub(super) struct CompletedVersionRow {
     pub(super) id: VersionId,
 }
 
-/// A version that was replaced or deleted.
+/// An object version that was overwritten or deleted. Kept until its data has been freed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct ReplacedRow {
-    /// Log index of the overwrite or delete. Once the release floor reaches this index, the row
-    /// counts as deleted, because the version's data may already be partly freed. Pins raise
-    /// this index.
+    /// Log index of the overwrite or delete. Once the release floor reaches this index, the version
+    /// can no longer be read, because its data may already be partly freed. While the version is
+    /// pinned, this is `u64::MAX`.
     pub(super) replaced_at_index: u64,
     pub(super) bucket: BucketId,
     pub(super) key: String,
@@ -117,12 +119,14 @@ pub(super) enum ReleaseItem {
     Upload(UploadId),
     /// Uploaded parts that CompleteMultipartUpload did not list.
     Parts { upload: UploadId, numbers: Vec<u32> },
-    /// A lease that ended long ago: its row and its stored replies.
+    /// The row and recorded replies of an ended lease that is no longer among the most recently
+    /// ended ones.
     Lease(LeaseId),
     /// The slot moves of an old epoch. They are no longer needed, because commits based on earlier
     /// maps are rejected.
     Moves(Epoch),
-    /// The pins of ended leases and of keys that a split has moved, from the row key `start` on.
+    /// The pins of ended leases, and those of object keys that a split has moved to another group.
+    /// `start` is the row key of the next pin to examine.
     StalePins { start: Vec<u8> },
 }
 

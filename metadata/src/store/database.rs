@@ -1,9 +1,10 @@
-//! The sled database, with the extra syncs and checks that make acknowledged writes durable.
+//! The sled database that stores the Raft logs, with the extra syncs and checks that make
+//! acknowledged writes durable.
 //!
-//! On-disk layout: the tree `log` maps (group, index, chunk number) to a chunk of an entry. The
-//! tree `notes` (the `records` field) maps (group, record name) to a small record. Numbers in keys
-//! are big-endian. Each value starts with a CRC-32C that covers the key and the rest of the value.
-//! In an entry's first chunk, the chunk count follows the CRC.
+//! On-disk layout: the tree `log` maps (group, log index, chunk number) to a chunk of an entry. The
+//! tree named "notes" (the `records` field) maps (group, one-byte record type) to a small record,
+//! such as a vote. Numbers in keys are big-endian. Each value starts with a CRC-32C that covers the
+//! key and the rest of the value. In an entry's first chunk, the chunk count follows the CRC.
 
 use crate::raft_types::{Entry, LogId, Vote};
 use crate::store::StoreError;
@@ -31,7 +32,7 @@ const KEY_BYTES: usize = 12;
 const VOTE_RECORD: u8 = b'v';
 /// Key suffix of the record that holds a group's last purged log id.
 const PURGED_RECORD: u8 = b'p';
-/// Key suffix of the record that says that this replica has left the group (`Departure`).
+/// Key suffix of the `Departure` record, which is written when this replica leaves the group.
 const DEPARTURE_RECORD: u8 = b'l';
 /// Pseudo group id for process-wide records.
 pub(crate) const PROCESS_GROUP_ID: u16 = u16::MAX;
@@ -40,7 +41,7 @@ pub(crate) struct Database {
     db: sled::Db,
     log: sled::Tree,
     records: sled::Tree,
-    /// The file that sled appends to. Synced after each sled flush.
+    /// sled's data file. Synced after each sled flush.
     file: File,
     dir: PathBuf,
     archive: Arc<Segments>,
@@ -48,7 +49,8 @@ pub(crate) struct Database {
 
 impl Database {
     /// Opens or creates the database in `dir`. A new database and its directory are durable on
-    /// return. Blocks on I/O. Also waits for the previous owner to release the file lock.
+    /// return. Blocks on I/O, and waits if a previous process or handle still holds sled's file
+    /// lock.
     pub(crate) fn open(dir: &Path) -> Result<Self, StoreError> {
         let io_error = |reason: String| StoreError::Failed {
             dir: dir.to_owned(),
@@ -148,7 +150,8 @@ impl Database {
         Marks::open(&self.dir)
     }
 
-    /// Fails if `blobs/` is not empty, because sled never syncs the values that it stores there.
+    /// Fails if `blobs/` is not empty. sled stores oversized values there as separate files, and
+    /// never syncs them.
     pub(crate) fn check_no_blobs(&self) -> Result<(), StoreError> {
         let blob_dir = self.dir.join("blobs");
         match fs::read_dir(&blob_dir) {
@@ -228,7 +231,7 @@ impl Database {
     }
 
     /// Reads the stored entries in `start_index..end_index`, with their encoded sizes. Omits the
-    /// final entry if some of its chunks are missing.
+    /// final entry if it was only partly written, that is, if its last chunks are missing.
     pub(crate) fn read_entries(
         &self,
         group: u16,
@@ -468,7 +471,8 @@ impl Database {
         })
     }
 
-    /// Returns `true` if no group has a vote or an entry.
+    /// Returns `true` if no group has a log entry or a record such as a vote. Process-wide records
+    /// do not count.
     pub(crate) fn is_unused(&self) -> Result<bool, StoreError> {
         let group_keys = self.records.iter().keys().filter(
             |key| !matches!(key, Ok(key) if key.starts_with(&PROCESS_GROUP_ID.to_be_bytes())),

@@ -1,9 +1,9 @@
 //! A replica's permanent identity, stored in a small file in its data directory, with a copy in the
 //! log store.
 //!
-//! The file is written once, before the replica contacts any peer. The copy in the log store
-//! reveals whether the log was removed or replaced with another replica's log. If a directory has
-//! no identity file, the replica is new and gets a new incarnation number. Its peers must then
+//! The file is written once, before the replica contacts any peer. Comparing it with the copy
+//! detects a log store that was removed, or replaced with another replica's. If a directory has no
+//! identity file, the replica is new and gets a new random incarnation number. Its peers must then
 //! check that its replica id is not already in use.
 
 use crate::store::{Database, REJOIN_HELP, StoreError, database::PROCESS_GROUP_ID};
@@ -121,10 +121,10 @@ impl Identity {
         Ok(Some(stored_identity))
     }
 
-    /// Durably assigns a new directory to this replica. The identity is written to the log store
-    /// first, so that the identity file never exists without that copy. After a crash between the
-    /// two writes, the stored identity is reused. Fails if the log store holds data but the
-    /// identity file is missing.
+    /// Durably writes this identity to a new data directory, and returns the identity to use. It is
+    /// written to the log store first, so that the identity file never exists without that copy.
+    /// After a crash between the two writes, the copy is reused, with its incarnation. Fails if the
+    /// log store already holds Raft state or another replica's identity.
     pub(crate) fn create(self, dir: &Path, database: &Database) -> Result<Self, IdentityError> {
         let io_error = |error| IdentityError::Io {
             dir: dir.to_owned(),

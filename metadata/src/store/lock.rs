@@ -6,8 +6,9 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 use tenfour_types::Scaled;
 
-/// Time allowed for the previous owner to release the lock. sled's threads outlive its last handle,
-/// and a killed process takes a while to exit.
+/// Time allowed for the previous owner to release the lock. Release is not immediate: sled's
+/// background threads hold the lock after its last handle is dropped, and a killed process takes a
+/// while to exit.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 

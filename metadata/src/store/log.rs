@@ -22,19 +22,19 @@ use std::time::Duration;
 use tenfour_types::metrics::HistogramSnapshot;
 
 /// Byte limit for the entries in one message to a follower. The last entry may take the total over
-/// this limit. The maximum message size leaves space for that.
+/// this limit; the maximum message size allows for this excess.
 const READ_BYTES_MAX: usize = 2 << 20;
 /// Maximum number of entries per disk read.
 const READ_BATCH_ENTRIES: u64 = 64;
 /// Estimated size of an entry, excluding its batch of commands.
 const ENTRY_OVERHEAD_BYTES: usize = 96;
 
-/// A group's log and vote. After one handle truncates the log, reads through its earlier clones
-/// return no entries.
+/// A group's log and vote. When the log is truncated through one handle, all clones made before the
+/// truncation stop returning entries.
 ///
-/// The reason is that openraft keeps a leader's replication readers running after the replica loses
-/// leadership. If the new leader then truncates and rewrites the log, those readers must not send
-/// the new entries as if they continued the old leader's log.
+/// This is needed because openraft keeps a leader's replication readers running after the replica
+/// loses leadership. If the new leader then truncates and rewrites the log, those readers must not
+/// send the new entries as if they continued the old leader's log.
 #[derive(Clone)]
 pub(crate) struct LogStore {
     group: u16,
@@ -42,7 +42,8 @@ pub(crate) struct LogStore {
     writer: Writer,
     log: Arc<Mutex<Log>>,
     appended_bytes: Arc<AtomicU64>,
-    /// The log's truncation count as last seen by this handle.
+    /// The log's truncation count when this handle was created, or when it last truncated the log.
+    /// Reads return nothing if the log's count differs.
     truncation_count: u64,
     vote: Arc<Mutex<Option<Vote>>>,
     /// Last entry known to be committed. Not persisted: openraft rediscovers it after a restart.
@@ -55,7 +56,7 @@ struct Log {
     /// Index of the first entry.
     first_index: u64,
     last_purged: Option<LogId>,
-    /// Value of `last_purged` that has not been persisted yet.
+    /// Set to `last_purged` by a purge, until that purge has been persisted.
     pending_purge: Option<LogId>,
     last_log_id: Option<LogId>,
     cache: RecentEntries,
@@ -84,10 +85,11 @@ impl Log {
 }
 
 impl LogStore {
-    /// Creates the store from a loaded log. The vote is kept but marked uncommitted, so that a
-    /// restarted leader does not resume leadership. Otherwise openraft would continue in the old
-    /// term, and would treat only the entries already applied to the tables as committed.
-    /// Linearizable reads would then miss acknowledged writes that are later in the log.
+    /// Creates the store from a loaded log. The vote is kept, but its `committed` flag (openraft's
+    /// sign that a quorum granted it) is cleared, so that a restarted leader does not resume
+    /// leadership. Otherwise openraft would continue in the old term, and would treat only the
+    /// entries already applied to the state machine's tables as committed. Linearizable reads would
+    /// then miss acknowledged writes that are later in the log.
     pub(crate) fn new(
         group: u16,
         database: Arc<Database>,
@@ -127,9 +129,9 @@ impl LogStore {
         }
     }
 
-    /// Truncates entries that conflict with tables copied from another replica. `last_applied` is
-    /// the last entry in those tables. It is committed, so a different local entry at its index
-    /// must be removed.
+    /// Makes the log consistent with state machine tables that were copied from another replica.
+    /// `last_applied` is the last entry applied to those tables. It is committed, so if the local
+    /// entry at its index differs, the log is truncated from there.
     pub(crate) async fn truncate_conflicts(
         &mut self,
         last_applied: Option<LogId>,
@@ -198,8 +200,8 @@ impl LogStore {
         self.appended_bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns the group's archive of applied entries. `bytes_max` is the limit shared by all
-    /// groups of the process.
+    /// Sets the archive size limit that all groups of the process share to `bytes_max`, and creates
+    /// this group's archive of applied entries.
     pub(crate) fn archive(&self, bytes_max: u64) -> GroupArchive {
         self.database.archive().set_limit(bytes_max);
         GroupArchive::new(self.group, Arc::clone(self.database.archive()))
@@ -261,8 +263,8 @@ impl LogStore {
         Ok(run.entries)
     }
 
-    /// Extends `run` from the cache. If `run` first needs entries that are only on disk, returns
-    /// their range. Holds the lock throughout, because appends evict cached entries.
+    /// Adds cached entries to `run`. If the next entries that `run` needs are only on disk, returns
+    /// their range instead. Holds the lock throughout, because appends evict cached entries.
     fn extend_from_cache(&self, run: &mut EntryRun) -> Option<Range<u64>> {
         let log = self.log.lock();
         if run.is_complete() || !log.is_available(run.next_index, self.truncation_count) {
@@ -276,8 +278,8 @@ impl LogStore {
     ///
     /// openraft requests a purge before it has finished installing a snapshot, so this store defers
     /// the purge until the next write. openraft issues no write during the installation, so a crash
-    /// at that point leaves the old tables with their complete log. After a crash just after the
-    /// installation, the next start repeats the purge.
+    /// during it leaves the old state machine tables with their complete log. If the crash comes
+    /// after the installation but before the next write, openraft repeats the purge at startup.
     async fn persist_pending_purge(&self) -> Result<(), StorageError> {
         let group = self.group;
         let Some(last_purged) = self.log.lock().pending_purge.take() else {
@@ -454,7 +456,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         log.cache.drop_before(last_purged.index + 1);
         (log.first_index, log.last_purged, log.pending_purge) =
             (last_purged.index + 1, Some(last_purged), Some(last_purged));
-        // Compare by index, because a conflicting entry may have a later term.
+        // Compare indexes rather than log ids, which sort by term first: a conflicting entry at a
+        // lower index may have a later term.
         log.last_log_id = log
             .last_log_id
             .filter(|last_id| last_id.index > last_purged.index)

@@ -1,13 +1,13 @@
 //! Durability marks: each group's last durable log index and vote, kept in a file outside sled.
-//! They reveal whether sled has lost data.
+//! Comparing them with the log at startup detects data that sled has lost.
 //!
 //! sled treats a record with a bad checksum as the end of its own write-ahead log, and silently
 //! drops everything after it. A voter that forgets what it acknowledged breaks Raft, so each
 //! group's last index and vote are recorded here after every flush.
 //!
 //! Invariant: a mark is never ahead of the log store. Marks are normally written without a sync, so
-//! a power cut may leave older, lower marks. Before a truncation, the marks must be lowered and
-//! synced.
+//! a power cut may leave older, lower marks, which is safe. Before the log is truncated, the
+//! group's mark must be lowered and synced.
 
 use crate::raft_types::Vote;
 use crate::store::StoreError;
@@ -59,8 +59,9 @@ impl Marks {
                 Err(error) => return Err(error),
             }
         }
-        // Older releases write all groups to the first block. If a group appears both there and in
-        // a later block, an older release ran last, so the first block takes precedence.
+        // Older releases write the marks of all groups to the first block. If a group appears both
+        // there and in a later block, the file was last written by such a release, so the first
+        // block takes precedence.
         let groups = blocks
             .iter()
             .rev()
@@ -109,7 +110,8 @@ impl Marks {
         self.file.sync_data()
     }
 
-    /// Fails if the loaded log store is behind the recorded marks.
+    /// Fails if any group's loaded log or vote is behind its mark, which means that sled has lost
+    /// data.
     pub(super) fn check(
         &self,
         dir: &Path,

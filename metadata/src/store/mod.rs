@@ -1,15 +1,16 @@
 //! Durable Raft logs and votes, in one sled database per replica process.
 //!
-//! All groups share the database and its single writer thread, which writes, flushes and syncs all
-//! pending requests as one group commit. sled's flush does not reach the disk on Linux, so an
-//! acknowledgement waits for `flush` *and* for `fdatasync` on sled's file. No value exceeds
-//! `SLED_VALUE_BYTES_MAX`, because sled stores larger ones in separate files that are never synced.
-//! Every value has a CRC, and all are verified when the store is opened.
+//! All metadata groups share the database and its single writer thread, which writes all pending
+//! requests with one flush and sync (group commit). sled's flush does not reach the disk on Linux,
+//! so a write is acknowledged only after both `flush` and `fdatasync` on sled's file. No value
+//! exceeds `SLED_VALUE_BYTES_MAX`, because sled stores larger ones in separate files that are never
+//! synced. Every value has a CRC, and all are verified when the store is opened.
 //!
 //! A corrupt store is never repaired. A replica that lost any of its log must not vote, so it
-//! rejoins as a learner under a new id. sled silently drops everything after a corrupt record, so
-//! [`mark`] separately records each group's last durable log index. Applied entries stay in the
-//! [`archive`] for a while, for replicas that need to catch up.
+//! rejoins as a learner under a new id. sled silently drops everything after a corrupt record; to
+//! detect such a loss, the [`mark`] module records each group's last durable log index in a
+//! separate file. Applied entries stay in the [`archive`] for a while, for replicas that need to
+//! catch up.
 
 mod archive;
 mod checksum;
@@ -54,8 +55,8 @@ pub enum StoreError {
     /// durable.
     #[error("the log store in {} failed: {reason}", dir.display())]
     Failed { dir: PathBuf, reason: String },
-    /// The writer thread failed outside the database. The consequences are the same as for
-    /// `Failed`.
+    /// The writer thread panicked, stopped, or failed to encode an entry or to write the durability
+    /// marks. The consequences are the same as for `Failed`.
     #[error("failed to write the Raft log: {reason}")]
     Writer { reason: String },
 }

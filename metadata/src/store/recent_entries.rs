@@ -65,7 +65,7 @@ impl RecentEntries {
     }
 }
 
-/// Collects a contiguous run of entries, up to an index and a size limit.
+/// Collects consecutive log entries, until it reaches an end index or a size limit.
 pub(super) struct EntryRun {
     pub(super) entries: Vec<Entry>,
     pub(super) next_index: u64,

@@ -26,7 +26,8 @@ impl StallTracker {
         StallGuard(self.clone())
     }
 
-    /// Returns how long the group has been waiting without progress.
+    /// Returns how long log operations have been pending without any of them completing, or zero if
+    /// none is pending.
     pub(super) fn duration(&self) -> Duration {
         self.0
             .lock()

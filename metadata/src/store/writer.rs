@@ -23,7 +23,7 @@ use tokio::sync::{Notify, oneshot};
 const REQUESTS_PER_FLUSH_MAX: usize = 1024;
 /// Number of chunks of purged entries deleted between two flushes.
 const PURGE_BATCH_CHUNKS: usize = 128;
-/// Interval between purge batches while no write requests arrive.
+/// Interval between batches of deletions of purged entries, while no write requests arrive.
 const PURGE_INTERVAL: Duration = Duration::from_millis(2);
 /// Number of flushes between checks that sled's `blobs/` directory is empty.
 const FLUSHES_PER_BLOB_CHECK: u64 = 1024;
@@ -177,8 +177,8 @@ struct WriterThread {
     database: Arc<Database>,
     marks: Marks,
     failure: Arc<WriterFailure>,
-    /// Pending purges, as pairs of a group id and the index below which that group's entries must
-    /// be deleted.
+    /// Purges whose entries have not all been deleted yet, as pairs of a group id and the log index
+    /// below which that group's entries must be deleted.
     pending_purges: VecDeque<(u16, u64)>,
     flush_count: u64,
     flush_latency: Arc<Histogram>,

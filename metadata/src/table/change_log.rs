@@ -1,12 +1,13 @@
-//! Records which rows each Raft log entry changes, so that an incremental backup knows what to
-//! read.
+//! The change log: records the keys of the rows that each Raft log entry changes, so that an
+//! incremental backup knows which rows to read.
 //!
-//! The change log is stored next to the tables. A commit records its keys here before it changes
-//! the tables. The change log is never synced, and a record that cannot be written is skipped.
-//! Losing records is safe: each record states which Raft log entries it covers, and
+//! The change log is stored next to the tables. A commit appends a record of its keys here before
+//! it changes the tables. The change log is never synced, and a record that cannot be written is
+//! skipped. Losing records is safe: each record states which Raft log entries it covers, and
 //! [`ChangeLog::changed_since`] succeeds only if every requested entry is covered. After a crash,
 //! the entries replayed from the Raft log are recorded again. The oldest files are deleted to limit
-//! the change log's size.
+//! the change log's size. In the file layout below, "first entry" and "last entry" are Raft log
+//! indexes.
 //!
 //! ```text
 //! DIR/<first entry, 16 hexadecimal digits>
@@ -60,13 +61,15 @@ impl ChangeLog {
         }
     }
 
-    /// Records the keys that these Raft log entries are about to change.
+    /// Records the keys that the Raft log entries `log_indexes` are about to change. A write error
+    /// is only logged.
     pub(super) fn record(&self, log_indexes: &RangeInclusive<u64>, changes: &Changes) {
         let mut current_file = self.current_file.lock();
         match self.append(&mut current_file, log_indexes, changes) {
             Ok(()) => current_file.last_write_failed = false,
             Err(error) => {
-                // Start a new file, because readers stop at a torn record.
+                // Make the next record start a new file, because readers stop at a partly written
+                // record.
                 current_file.file = None;
                 if !std::mem::replace(&mut current_file.last_write_failed, true) {
                     tracing::warn!(
@@ -166,7 +169,8 @@ impl ChangeLog {
         }))
     }
 
-    /// Deletes the files that cover only entries up to `last_index`.
+    /// Deletes the files whose records cover no Raft log index above `last_index`. Always keeps the
+    /// newest file.
     pub(super) fn trim(&self, last_index: u64) -> io::Result<()> {
         let files = self.list_files()?;
         let successor_files = files
@@ -180,7 +184,7 @@ impl ChangeLog {
             .try_for_each(remove_if_exists)
     }
 
-    /// Lists the files, sorted by their first entry.
+    /// Lists the files, each with the first Raft log index that it covers, sorted by that index.
     fn list_files(&self) -> io::Result<Vec<(u64, PathBuf)>> {
         let entries = match fs::read_dir(&self.dir) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
@@ -449,7 +453,7 @@ mod tests {
         assert_eq!(keys_since(&log, 6, 7), key_set(&["a", "b"]));
         assert_eq!(keys_since(&log, 9, 12), key_set(&["c"]));
         assert_eq!(keys_since(&log, 9, 13), None);
-        // After the tables are copied from another replica, the recorded entries have a gap.
+        // Skip entries 13 to 19, as happens when the tables are copied from another replica.
         log.record(&(20..=20), &changes(&["d"]));
         assert_eq!(keys_since(&log, 12, 20), None);
         assert_eq!(keys_since(&log, 19, 20), key_set(&["d"]));

@@ -1,8 +1,8 @@
 //! Detects corrupt tables on any read, and records the damage in marker files for the next start.
 //!
 //! fjall verifies every block that it reads. If a compaction hits a bad block, fjall's worker
-//! exits, and every later commit fails without reporting the cause. The tables are then marked as
-//! suspect, and the next start verifies every row before using them.
+//! thread exits, and every later commit fails with `Poisoned`, which does not give the cause. The
+//! tables are then marked as suspect, and the next start reads every row before using them.
 
 use super::TableError;
 use fjall::LsmError;
@@ -12,7 +12,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-/// Tracks the known damage of one generation of tables.
+/// Tracks the known damage of one generation of a group's tables, that is, of one fjall database
+/// directory.
 pub(super) struct DamageTracker {
     /// Marker file that describes the damage.
     damage_marker: PathBuf,
@@ -22,7 +23,8 @@ pub(super) struct DamageTracker {
 }
 
 impl DamageTracker {
-    /// Loads the markers next to a generation's directory.
+    /// Creates the tracker for `generation_dir`, and loads any damage recorded in the marker file
+    /// next to that directory.
     pub(super) fn for_generation(generation_dir: &Path) -> Self {
         let tracker = Self {
             damage_marker: generation_dir.with_extension("damaged"),
@@ -86,7 +88,7 @@ impl DamageTracker {
         self.suspect_marker.exists()
     }
 
-    /// Records that the tables have been read in full.
+    /// Removes the suspect marker, after the tables have been read in full.
     pub(super) fn clear_suspect(&self) {
         remove_marker(&self.suspect_marker);
     }

@@ -1,13 +1,14 @@
 //! The store of a metadata group other than group 0: one fjall database, with a keyspace for each
 //! `Space`.
 //!
-//! Each commit is one batch in fjall's journal, without a sync. After a crash, the tables hold all
-//! commits up to the last checkpoint, and possibly later ones. Lost commits are replayed from the
-//! Raft log.
+//! Each commit is one batch in fjall's journal (its write-ahead log), without a sync. After a
+//! crash, the tables hold all commits up to the last checkpoint, and possibly later ones. Lost
+//! commits are replayed from the Raft log.
 //!
 //! The journal is synced by a checkpoint, and before a memtable is flushed. Flushed data is
-//! therefore never newer than the end of an intact journal. If flushed data is newer, the journal
-//! is damaged, and the keyspaces that were not flushed are missing rows.
+//! therefore never newer than the end of an intact journal. If newer flushed data is found at
+//! startup, the journal has lost commits, and their rows are missing from the keyspaces that had
+//! not been flushed. This is reported as damage.
 //!
 //! The database is in a generation directory, `gen-<n>`, and the file `CURRENT` holds the current
 //! `n`. A snapshot is installed into the next generation and synced, and then `CURRENT` is replaced
@@ -50,14 +51,14 @@ const MEMTABLE_BYTES: u64 = 8 << 20;
 const JOURNAL_BYTES_MAX: u64 = 64 << 20;
 /// Number of flush and compaction threads per group.
 ///
-/// fjall 3 can deadlock with any number of workers. While a memtable is too large, every commit
-/// requests a rotation through a queue that holds 1,000 messages. A worker that rotates a memtable
-/// sends to the same queue, and blocks while the queue is full. If no other worker drains the
-/// queue, fjall deadlocks. To trigger this, one compaction or one flush of another keyspace only
-/// has to last for 1,000 commits.
+/// fjall 3 can deadlock with any number of workers. While a memtable is over its size limit, every
+/// commit sends a rotation request to the workers' queue, which holds 1,000 messages. A worker that
+/// rotates a memtable sends a flush request to the same queue, and blocks while the queue is full.
+/// If no other worker drains the queue, fjall deadlocks. The queue fills if a worker is busy with
+/// one compaction, or one flush of another keyspace, for the duration of 1,000 commits.
 ///
 /// More workers only make the deadlock rarer, since all of them can be rotating at once. With two
-/// or more workers, one also spins while another compacts.
+/// or more workers, one also busy-waits while another compacts.
 ///
 /// The committing thread therefore rotates memtables itself
 /// ([`Generation::rotate_full_memtables`]). Each rotation sends one message, and at most four
@@ -101,7 +102,8 @@ impl FjallStore {
         })
     }
 
-    /// Commits the changes of these Raft log entries, and records their keys in the change log.
+    /// Records the changed keys in the change log under the Raft log entries `log_indexes`, then
+    /// commits `changes`.
     pub(crate) fn commit_entries(
         &self,
         log_indexes: &RangeInclusive<u64>,
@@ -146,8 +148,9 @@ impl FjallStore {
             .map(str::to_owned)
     }
 
-    /// Returns how long full memtables have been waiting for a flush, as observed by calls to this
-    /// method. If it is called regularly, the result is about zero unless flushing has stalled.
+    /// Returns how long full memtables have been waiting without any flush completing. The wait is
+    /// measured from the first call that observes it, so call this regularly. The result is about
+    /// zero unless flushing has stalled.
     pub fn flush_stall_duration(&self, now: Instant) -> Duration {
         let (generation, mut monitor) = (self.current_generation.load(), self.flush_monitor.lock());
         let stall_durations = Space::ALL.map(|space| {
@@ -192,7 +195,7 @@ impl FjallStore {
         Ok(has_merged)
     }
 
-    /// Whether any view of the store is still in use.
+    /// Whether any view of the current generation is still in use.
     pub(crate) fn has_readers(&self) -> bool {
         // The store holds one reference, and this call holds another.
         Arc::strong_count(&self.current_generation.load_full()) > 2
@@ -206,9 +209,9 @@ impl FjallStore {
 
     fn view(&self) -> View {
         let generation = self.current_generation.load_full();
-        // The order of the next two lines matters. While a commit is in progress,
-        // `pre_commit_snapshot` is used, which hides that commit. If the commit ends between the
-        // two lines, `newest_snapshot` has all of the commit's changes.
+        // The order of the next two lines matters. If a commit is in progress at the second line,
+        // `pre_commit_snapshot` is set and is used, which hides the whole commit. If a commit ends
+        // between the two lines, `newest_snapshot` is used, and has all of that commit's changes.
         let newest_snapshot = generation.database.snapshot();
         let pre_commit_snapshot = generation.pre_commit_snapshot.load_full();
         View {
@@ -268,8 +271,8 @@ impl Store for FjallStore {
         if generations::read_current(&self.dir).ok().flatten() != Some(old_generation.number) {
             generations::set_current(&self.dir, old_generation.number)?;
         }
-        // Remove what a failed earlier install left in this generation. Older generations may still
-        // have readers, and are removed once those finish.
+        // Remove any files that a failed earlier install left under the new generation number.
+        // Older generations may still have readers, and are removed once those finish.
         generations::remove(&self.dir, generation_number)?;
         let new_generation = Generation::open(&self.dir, generation_number)?;
         let summary = new_generation.load_and_make_current(&self.dir, snapshot)?;
@@ -279,7 +282,8 @@ impl Store for FjallStore {
     }
 }
 
-/// One fjall database. If it is obsolete, its directory is removed when its last user drops it.
+/// One fjall database, in the directory `gen-<number>`. If `is_obsolete` is set, the directory is
+/// removed when the last reference is dropped.
 struct Generation {
     number: u64,
     is_obsolete: AtomicBool,
@@ -329,8 +333,8 @@ impl Generation {
         let path = generations::generation_path(dir, generation_number);
         let mut first_missing_seqno = None;
         if path.try_exists()? {
-            // Check the table files before opening the database. If fjall's list of table files is
-            // damaged, fjall deletes every file that the list omits.
+            // Check the LSM tree's table files (SSTables) before opening the database. If fjall's
+            // list of these files is damaged, opening deletes every file that the list omits.
             check_tables(&path).map_err(|error| to_table_error(error.into()))?;
             first_missing_seqno = journal::first_missing_sequence(&path)?;
         }

@@ -13,8 +13,8 @@ pub(super) struct FlushStallMonitor(BTreeMap<Space, (Option<SeqNo>, Instant)>);
 
 impl FlushStallMonitor {
     /// Returns how long a keyspace has had full memtables without flushing any. `flushed_seqno` is
-    /// `None` if the keyspace has no full memtables, and otherwise holds its highest flushed
-    /// sequence number (`Some(None)` before the first flush).
+    /// `None` if no memtable awaits a flush. Otherwise it holds the keyspace's highest flushed
+    /// sequence number, or `Some(None)` if nothing has been flushed yet.
     pub(super) fn observe(
         &mut self,
         space: Space,

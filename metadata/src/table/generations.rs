@@ -37,8 +37,8 @@ pub(super) fn set_current(dir: &Path, number: u64) -> Result<(), TableError> {
     writeln!(file, "{number}")?;
     file.sync_all()?;
     fs::rename(&temp_path, dir.join(CURRENT_FILE))?;
-    // The generation's directory is also in `dir`, so this sync makes both the new directory and
-    // the rename durable.
+    // The generation's directory is also an entry of `dir`, so syncing `dir` makes both its
+    // creation and the rename durable.
     File::open(dir)?.sync_all()?;
     Ok(())
 }
@@ -66,7 +66,7 @@ pub(super) fn remove_all_except(
     Ok(())
 }
 
-/// Removes a generation and its markers, if they exist.
+/// Removes a generation's directory and its damage marker files, if they exist.
 pub(super) fn remove(dir: &Path, number: u64) -> Result<(), TableError> {
     let path = generation_path(dir, number);
     DamageTracker::for_generation(&path).clear();

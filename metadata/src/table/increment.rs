@@ -59,8 +59,9 @@ fn write_runs(
     writer.finish()
 }
 
-/// Reads an increment, passing each chunk's changes to `visit` once the chunk is verified. The
-/// whole stream is intact only if this returns `Ok`.
+/// Reads an increment, passing each chunk's changes to `visit` once the chunk's hash is verified. A
+/// later chunk may still be corrupt, so the caller must be able to discard the changes unless this
+/// returns `Ok`.
 pub fn read_increment(
     input: &mut dyn Read,
     visit: &mut dyn FnMut(Changes) -> Result<(), TableError>,

@@ -45,12 +45,12 @@ pub enum Space {
     /// Raft's own rows: the last applied log id and the membership. The state machine never
     /// accesses them.
     Raft = 0,
-    /// Small rows: identity, versions, leases, fences, closed buckets and stripe locations. Also
-    /// all of group 0's state.
+    /// Small bookkeeping rows, such as the group's id and config version, leases, closed buckets,
+    /// slot moves and the stripe table's secondary index. Also all of group 0's state.
     State = 1,
-    /// Stored replies, for deduplicating retried commands. A reply is kept until the watermark of
-    /// the sender's lease passes the command's sequence number, after which the command is no
-    /// longer retried.
+    /// Stored replies, for deduplicating retried commands. A reply is kept until the sender
+    /// publishes a watermark above the command's sequence number, which is its promise not to retry
+    /// the command.
     Replies = 2,
     /// Object versions. Noncurrent versions and delete markers are in a separate key range from
     /// current versions.
@@ -59,11 +59,13 @@ pub enum Space {
     Uploads = 4,
     /// Parts of multipart uploads, and of the objects that they created.
     Parts = 5,
-    /// The stripe table.
+    /// The stripe table: one row per erasure-coded stripe, with its placement group, shard digests
+    /// and live bytes.
     Stripes = 6,
     /// Versions that were replaced or deleted, but that reads in progress may still need.
     ReplacedVersions = 7,
-    /// Object data that is waiting to be freed, in Raft log order.
+    /// Object data that is waiting to be freed, ordered by the Raft log index at which it was
+    /// overwritten or deleted.
     ReleaseQueue = 8,
 }
 
@@ -171,8 +173,8 @@ impl<T: Table + ?Sized> Table for &T {
 /// Stores the tables of one Raft group. Methods may be called from any thread, but commits must not
 /// be concurrent.
 pub trait Store: Send + Sync + 'static {
-    /// Runs the closure `read` on a consistent view, which holds only whole commits. The closure
-    /// must neither call this method again nor commit.
+    /// Runs the closure `read` on a consistent view, which never shows part of a commit. The
+    /// closure must neither call this method again nor commit.
     fn read<R>(
         &self,
         read: impl FnOnce(&dyn Table) -> Result<R, TableError>,

@@ -2,11 +2,12 @@
 //!
 //! The cluster's state (map, buckets and users) fits in memory, so reads never touch the disk. A
 //! view is consistent because it holds a lock on the in-memory copy (the mirror). A key in the tree
-//! consists of the key space's number, the row key and a chunk number. Values above
-//! `SLED_VALUE_BYTES_MAX` are split into chunks, because sled would store them in files that are
-//! never synced.
+//! consists of the key space's number, the row key and a chunk number. Large values are split into
+//! chunks, because sled stores values above `SLED_VALUE_BYTES_MAX` in separate files that it never
+//! syncs.
 //!
-//! sled's own flush does not reach the disk, so the caller supplies a `sync_fn` that does.
+//! sled's own flush does not make writes durable, so the caller supplies a `sync_fn` that syncs
+//! sled's file.
 
 use super::snapshot::{self, SnapshotSummary};
 use super::{Changes, MemoryTable, RowVisitor, Space, Store, Table, TableError, TableMut};
@@ -37,8 +38,8 @@ pub struct SledStore {
     mirror: RwLock<Arc<MemoryTable>>,
 }
 
-/// The tree in use. Two trees alternate, so that a snapshot can be installed while the old state
-/// stays intact.
+/// The sled tree that holds the current state. Trees 0 and 1 alternate, so that a snapshot can be
+/// installed into one while the old state stays intact in the other.
 struct CurrentTree {
     number: u8,
     tree: sled::Tree,
@@ -47,8 +48,8 @@ struct CurrentTree {
 impl SledStore {
     /// Opens the tables called `name` in the database, or creates empty ones.
     pub fn open(database: sled::Db, name: &str, sync_fn: SyncFn) -> Result<Self, TableError> {
-        // The first batch in a process makes sled spin until no other sled operation is running.
-        // Apply an empty batch now, while nothing else runs.
+        // The first time that a process applies a sled batch, sled spins until no other sled
+        // operation is running. Apply an empty batch now, while nothing else runs.
         database
             .apply_batch(sled::Batch::default())
             .map_err(store_error)?;

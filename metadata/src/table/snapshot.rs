@@ -21,7 +21,8 @@ const VERSION: u16 = 1;
 const HEADER_BYTES: usize = 16;
 const ROW_HEADER_BYTES: usize = 9;
 const HASH_BYTES: usize = 16;
-/// Value length that marks a deleted row. Used only in increments.
+/// Value length that marks a deleted row. Used only in incremental backups, which share this
+/// framing.
 const TOMBSTONE_VALUE_LEN: u32 = u32::MAX;
 /// Maximum key length in any store.
 const KEY_BYTES_MAX: usize = u16::MAX as usize;

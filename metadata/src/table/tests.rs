@@ -174,7 +174,7 @@ fn view_stays_readable_across_snapshot_installs() {
         snapshot_bytes(&MemoryTable::default()),
     );
     store.install(&mut bytes.as_slice()).unwrap();
-    // Simulate an export that has not read its first row yet.
+    // Simulate a snapshot export that has taken its view but not yet read a row.
     let view = store.freeze().unwrap();
     for _ in 0..2 {
         store.install(&mut empty_snapshot.as_slice()).unwrap();
@@ -386,7 +386,7 @@ fn sled_store_round_trips_large_values_that_grow_and_shrink() {
     );
 }
 
-/// Builds changes that write one row to each of these spaces.
+/// Builds changes that write one row of `value_bytes` random bytes to each of `spaces`.
 fn one_row_per_space(spaces: &[Space], key: u64, value_bytes: usize) -> Changes {
     let base = MemoryTable::default();
     let mut overlay = Overlay::new(&base);
@@ -403,7 +403,8 @@ fn memtables_are_flushed_despite_busy_worker() {
     let dir = tempfile::tempdir().unwrap();
     let store = std::sync::Arc::new(FjallStore::open(dir.path()).unwrap());
     let (first_space, other_spaces) = (&Space::ALL[..1], &Space::ALL[1..]);
-    // Commit on another thread, since a blocked worker would make commits hang.
+    // Commit on another thread, so that the test can time out if fjall's worker deadlocks and the
+    // commits hang.
     let (done_sender, done_receiver) = std::sync::mpsc::channel();
     let writer = std::thread::spawn({
         let store = std::sync::Arc::clone(&store);
@@ -411,8 +412,8 @@ fn memtables_are_flushed_despite_busy_worker() {
             store
                 .commit(one_row_per_space(other_spaces, 0, 7_900_000))
                 .unwrap();
-            // While the first space's memtable is being flushed, fill all the others, so that each
-            // small commit finds them full.
+            // While the first space's memtable is being flushed, fill the memtables of all other
+            // spaces, so that each of the small commits that follow finds them over the size limit.
             store
                 .commit(one_row_per_space(first_space, 0, 9_000_000))
                 .unwrap();
@@ -475,7 +476,7 @@ fn commits_are_atomic_to_readers_during_flush() {
     });
 }
 
-/// Flips eight bytes in the first block of each of a key space's table files.
+/// Inverts eight bytes in the first block of each of a key space's SSTable files.
 fn corrupt_table_files(store_dir: &Path, space: Space) {
     // fjall numbers keyspaces from 1, in order of creation.
     let tables_dir = store_dir.join(format!("gen-2/keyspaces/{}/tables", space as usize + 1));
@@ -607,7 +608,8 @@ fn journal_damage_older_than_flushed_data_is_not_mistaken_for_a_torn_write() {
     drop(store);
     let journal_path = dir.path().join("gen-1/0.jnl");
     let intact_journal = std::fs::read(&journal_path).unwrap();
-    // Corrupt the first batch, a later batch, and an item's tag.
+    // Corrupt the journal in its first batch, in a later batch, and in the type tag of a journal
+    // item.
     for offset in [60, 3_000, 13] {
         let crash_image_dir = dir.path().join(format!("image-{offset}"));
         std::fs::create_dir(&crash_image_dir).unwrap();

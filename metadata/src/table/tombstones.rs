@@ -1,10 +1,10 @@
 //! Compacts keyspaces to reclaim the disk space of deleted rows.
 //!
 //! fjall records a deletion as a small tombstone, and merges the tombstone with its row only when
-//! an LSM level grows too large. Tombstones are so small that even deleting half of a large table
-//! triggers no compaction. A metadata group split deletes that much. The table would never shrink,
-//! and every listing would have to skip the deleted rows and their tombstones. This module forces
-//! compaction incrementally, using fjall's own leveled strategy with small levels.
+//! an LSM level grows too large. Tombstones are so small that even deleting half of a group's rows,
+//! as a metadata group split does, triggers no compaction. The files would never shrink, and every
+//! listing would have to skip the deleted rows and their tombstones. This module forces compaction
+//! in small steps, using fjall's own leveled strategy with small level sizes.
 
 use super::Space;
 use fjall::compaction::Leveled;
@@ -14,9 +14,10 @@ use std::sync::Arc;
 /// A keyspace is compacted only if tombstones make up at least `1 / TOMBSTONE_RATIO_DIVISOR` of its
 /// rows.
 const TOMBSTONE_RATIO_DIVISOR: u64 = 8;
-/// Maximum number of a level's tables that fjall merges at once.
+/// Maximum number of SSTables of one level that fjall merges at once.
 const MERGE_TABLES_MAX: u64 = 50;
-/// Size ratio between LSM levels. The ratio is so small that all data moves down to the last level.
+/// Size ratio of each LSM level to the one above it. It is far below 1, so that every level is over
+/// its target size and all data moves down to the last level.
 const LEVEL_RATIO: f32 = 0.01;
 
 /// Limits that decide when a keyspace is compacted.
@@ -25,12 +26,13 @@ pub(crate) struct CompactionThresholds {
     /// Number of tombstones that triggers a compaction. Tombstones that earlier compactions could
     /// not remove are not counted.
     pub(super) min_tombstones: u64,
-    /// Maximum size of each LSM level above the last. One merge processes up to
-    /// [`MERGE_TABLES_MAX`] times this size, so a small value keeps merges short. During a long
-    /// merge, flushed tables would pile up in the first level, and commits stall once that level
-    /// has 20 tables.
+    /// Maximum size of each LSM level above the last, and the target size of an SSTable. One merge
+    /// processes up to [`MERGE_TABLES_MAX`] times this size, so a small value keeps merges short.
+    /// During a long merge, flushed SSTables would pile up in level 0, and commits stall once that
+    /// level has 20 of them.
     pub(super) level_bytes_max: u64,
-    /// Free disk space. A merge temporarily needs space for both its input and its output.
+    /// Current free disk space. Compaction is skipped if a merge's output might not fit, since its
+    /// input is deleted only afterwards.
     pub(super) free_bytes: u64,
 }
 
@@ -48,7 +50,8 @@ impl CompactionThresholds {
 /// The state of tombstone compaction.
 #[derive(Default)]
 pub(super) struct TombstoneCompactor {
-    /// For each keyspace, the tombstones left when compaction last made no progress.
+    /// For each keyspace, the number of tombstones left when compaction last failed or made no
+    /// progress.
     unremovable_tombstones: [u64; Space::COUNT],
     /// Whether a merge has left obsolete files.
     has_obsolete_files: bool,
@@ -100,10 +103,10 @@ impl TombstoneCompactor {
         );
         let result = tree.compact(Arc::new(strategy), gc_seqno);
         let has_merged = result.is_ok() && tree.current_version().id() != old_version_id;
-        // Give up on the remaining tombstones after an error, or if there was no progress. A retry
+        // Give up on the remaining tombstones after an error, or if nothing was merged. A retry
         // after an error would fail again, and leave its partial output on disk until the next
-        // start. A lack of progress does not count while fjall's own compactions run, because they
-        // lock the tables that they merge.
+        // start. Do not give up if nothing was merged while fjall's own compactions were running,
+        // because they lock the SSTables that they merge.
         let is_busy = was_busy || database.active_compactions() > 0;
         if result.is_err() || (!has_merged && !is_busy) {
             *unremovable_tombstones = tombstone_count;

@@ -120,7 +120,8 @@ async fn lost_cluster_is_not_bootstrapped_again_automatically() {
         );
     }
 
-    // Now set `bootstrap` on a different replica.
+    // Set `bootstrap` on replica 2, which did not bootstrap the original cluster. It must fail
+    // until all its bootstrap marker files are removed.
     let start_tasks = [1, 3].map(|id| tokio::spawn(start_with_retries(cluster.config(id))));
     let config = MetadataServerConfig {
         bootstrap: true,
@@ -140,7 +141,7 @@ async fn lost_cluster_is_not_bootstrapped_again_automatically() {
     };
     assert_rejected(&markers).await;
     std::fs::remove_file(&markers[0]).unwrap();
-    // An unreadable marker counts as present.
+    // An unreadable marker file, here a directory in its place, counts as present.
     std::fs::remove_file(&markers[1]).unwrap();
     std::fs::create_dir(&markers[1]).unwrap();
     assert_rejected(&markers[1..]).await;

@@ -8,11 +8,12 @@ use std::time::{Duration, Instant};
 use tenfour_metadata_client::{Metadata, MetadataConfig};
 use tenfour_types::MetaGroupId;
 
-/// Directory of the objects keyspace. Keyspaces are numbered in order of creation.
+/// Directory name of the fjall keyspace for `Space::Objects`. fjall numbers keyspaces from 1, in
+/// order of creation.
 const OBJECTS_KEYSPACE: &str = "4";
 
 /// Returns a cluster with data, and the client that wrote it. Replica 3 is stopped. Its rows are in
-/// table files rather than in the journal, because it installed snapshots.
+/// SSTable files rather than in fjall's journal, because it caught up by installing snapshots.
 async fn cluster_with_table_files() -> (Cluster, ObjectWriter) {
     let mut cluster = Cluster::prepare(5).await;
     cluster.start_all(true).await;
@@ -59,7 +60,8 @@ fn corrupt_table_files(replica_dir: &Path, group: MetaGroupId, keyspace: Option<
     assert!(damaged_file_count > 0);
 }
 
-/// Waits until all replicas hold the same rows, and checks that they kept their ids.
+/// Waits until all replicas hold the same rows, restarting any that fail. Also checks that the
+/// voters are still replicas 1, 2 and 3, so that none was replaced under a new id.
 async fn wait_until_replicas_match(cluster: &mut Cluster, metadata: &Metadata) {
     let deadline = Instant::now() + TIMEOUT;
     for group in metadata.index_groups() {
@@ -106,7 +108,7 @@ async fn damaged_table_is_fetched_from_peers_after_failed_apply() {
     cluster.start_replica(3).await.unwrap();
     writer.write("key-7", 99).await;
     wait_until_replicas_match(&mut cluster, &writer.metadata).await;
-    // If no table is readable, the damage is detected at startup.
+    // If all keyspaces are corrupt, the damage is already detected at startup.
     cluster.stop(3).await;
     writer
         .metadata

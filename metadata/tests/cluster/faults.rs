@@ -20,7 +20,8 @@ async fn failover_takes_under_3_seconds_and_loses_nothing() {
     let writer = Arc::new(ObjectWriter::new(cluster.connect().await).await);
     let group = writer.group("0/0");
     let should_stop = Arc::new(AtomicBool::new(false));
-    // Each task's write count, and the highest write latency in milliseconds.
+    // The number of writes completed by each task, and the highest write latency of any task, in
+    // milliseconds.
     let (write_counts, max_latency_ms) = (
         Arc::<[AtomicU64; 4]>::default(),
         Arc::new(AtomicU64::new(0)),
@@ -71,7 +72,7 @@ async fn failover_takes_under_3_seconds_and_loses_nothing() {
         let initial_counts = write_counts
             .each_ref()
             .map(|write_count| write_count.load(Ordering::Relaxed));
-        // Wait for the write that was in flight, and one more.
+        // Wait until every task has completed the write that was in flight, and one more.
         while write_counts
             .iter()
             .zip(initial_counts)
@@ -287,8 +288,8 @@ async fn partitioned_leader_can_lead_again_after_its_peers_purge_their_logs() {
 
     let new_leader = wait_for_leader(&writer.metadata, group).await;
     if new_leader != old_leader {
-        // Only the old and the new leader will have the last entry, so the old leader is elected
-        // when the new one stops.
+        // Partition the third replica during a write, so that only the old and the new leader have
+        // the last entry. When the new leader stops, only the old leader can then win the election.
         let third_replica = 6 - old_leader - new_leader;
         cluster.set_partitioned(third_replica, true);
         write_next_key(3).await;

@@ -39,7 +39,7 @@ pub const NODE_DOWN_AFTER: Duration = Duration::from_secs(1);
 static USED_PORTS: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
 
 /// Returns an address that no other test will take, even while nothing listens on it. The loopback
-/// IP is unique to this process, and the port has not been returned before.
+/// IP is derived from the process id, and this process never returns the same port twice.
 pub fn free_address() -> SocketAddr {
     let [.., pid_high_byte, pid_middle_byte, pid_low_byte] = std::process::id().to_be_bytes();
     let host = Ipv4Addr::new(
@@ -260,8 +260,8 @@ impl Cluster {
             .map(|(_, proxy)| &*proxy.link)
     }
 
-    /// Starts a proxy for a replica that was added later, so that snapshots sent to it can be held
-    /// back.
+    /// Starts a proxy in front of a replica that was added later, so that `snapshot_gate` can delay
+    /// the snapshots sent to it. Returns the proxy's address.
     pub async fn start_proxy_for(&self, address: SocketAddr) -> SocketAddr {
         Proxy::start(address, Arc::clone(&self.snapshot_gate))
             .await
@@ -299,7 +299,7 @@ pub async fn group_sharing_leader_with_group_0(metadata: &Metadata) -> Option<(M
     None
 }
 
-/// Returns the replicas' status, retrying until one responds.
+/// Returns the replicas' status, retrying until at least one replica responds.
 pub async fn fetch_status(metadata: &Metadata) -> MetadataStatus {
     let deadline = Instant::now() + TIMEOUT;
     loop {
@@ -437,8 +437,8 @@ pub async fn read(metadata: &Metadata, bucket: &Bucket, key: &str) -> Option<Obj
     }
 }
 
-/// Lets a test hold back snapshot transfers between replicas. Transfers are numbered as they start,
-/// and each waits until `allowed_count` reaches its number.
+/// Lets a test delay snapshot transfers between replicas. Transfers are numbered from 1 as they
+/// start, and each waits until `allowed_count` reaches its number.
 pub struct SnapshotGate {
     pub started_count: watch::Sender<u64>,
     /// Number of transfers allowed to proceed.
@@ -472,7 +472,7 @@ impl SnapshotGate {
     }
 }
 
-/// Rate limit and byte counter for one direction of a proxied link.
+/// Rate limit and byte counter for one direction of traffic through a proxy.
 #[derive(Default)]
 struct Link {
     /// Rate limit; 0 means unlimited.
@@ -500,7 +500,7 @@ struct Proxy {
     address: SocketAddr,
     partition_flag: Arc<watch::Sender<bool>>,
     reset_signal: Arc<Notify>,
-    /// The direction from the client to the upstream replica.
+    /// Throttles and counts the traffic from the connecting replica to the upstream replica.
     link: Arc<Link>,
 }
 
@@ -557,7 +557,7 @@ async fn forward(
     let mut buffer = vec![0; 64 << 10];
     while let Ok(read_len @ 1..) = reader.read(&mut buffer).await {
         snapshot_gate.wait_for_turn(&buffer[..read_len]).await;
-        // Send small packets, so that the connections on a slow link share it fairly.
+        // Forward in small pieces, so that connections that share a rate limit get equal turns.
         for packet in buffer[..read_len].chunks(8 << 10) {
             link.transmit(packet.len()).await;
             if partition_flag

@@ -14,8 +14,8 @@ use tenfour_types::MetaGroupId;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Starts three voters and a fourth replica that is a learner of group 0. Automatic moves are
-/// disabled.
+/// Starts three voters, and a fourth replica that is a learner of group 0 and hosts no other group.
+/// Disables the automatic balancing of groups across replicas.
 async fn start_with_fourth_replica() -> (Cluster, MetadataServer, Arc<ObjectWriter>) {
     let cluster = Cluster::start().await;
     let writer = Arc::new(ObjectWriter::new(cluster.connect().await).await);
@@ -51,7 +51,8 @@ async fn wait_for_moves(metadata: &Metadata) {
     }
 }
 
-/// Waits until exactly `replicas` run the group and are its voters.
+/// Waits until the replicas that run the group, and the group's voters, are both exactly
+/// `replicas`.
 async fn wait_until_hosted_on(metadata: &Metadata, group: MetaGroupId, replicas: &[u64]) {
     let (start_time, expected_replicas) = (
         Instant::now(),
@@ -128,8 +129,8 @@ async fn group_moves_away_and_back_under_load_and_its_old_data_is_removed() {
         .unwrap();
     wait_for_moves(&metadata).await;
     wait_until_hosted_on(&metadata, group, &[followers[1], leader, 4]).await;
-    // Check that the former leader is a voter again: with `followers[1]` stopped, the group has no
-    // majority without the former leader.
+    // Check that the original leader is a voter again: with `followers[1]` stopped, the group needs
+    // it for a majority.
     cluster.stop(followers[1]).await;
     let written_keys = write_load.stop().await;
     assert_eq!(list_keys(&writer).await, written_keys);
@@ -148,8 +149,8 @@ async fn move_resumes_after_replica_restarts() {
         .unwrap()
         .unwrap();
     for restart_number in 0..4 {
-        // Alternately restart the leader of group 0, which drives the move, and the group's own
-        // leader.
+        // Alternately restart the leader of group 0, which drives the move, and the leader of the
+        // moving group.
         let leader_id = wait_for_leader(&metadata, MetaGroupId(restart_number % 2)).await;
         if cluster.servers.contains_key(&leader_id) {
             cluster.stop(leader_id).await;
@@ -159,8 +160,8 @@ async fn move_resumes_after_replica_restarts() {
     wait_for_moves(&metadata).await;
     wait_until_hosted_on(&metadata, group, &[2, 3, 4]).await;
 
-    // A moved group is split on the replicas that now host it. Automatic moves then balance the
-    // groups across the replicas.
+    // Splitting the moved group must create the child on the replicas that now host the parent.
+    // Then enable automatic balancing, which must even out the groups across the replicas.
     let child_group = start_split(&metadata, group).await;
     wait_for_split(&mut cluster, &metadata).await;
     wait_until_hosted_on(&metadata, child_group, &[2, 3, 4]).await;
@@ -213,11 +214,11 @@ async fn replica_removes_its_copy_of_a_group_that_moved_away_while_it_was_down()
         );
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    // Replica 2 has a copy of the new group's tables. Stop replica 2 before the split takes effect,
-    // and keep it down until the new group has moved to another replica.
+    // Replica 2 now has a copy of the child group's tables. Stop it before the split takes effect,
+    // and keep it down until the child group has moved from replica 2 to replica 4.
     cluster.stop(2).await;
     cluster.start_replica(3).await.unwrap();
-    // Connecting waits until a majority is available.
+    // Connect only to wait until a majority of the replicas is available.
     drop(cluster.connect().await);
     wait_for_split(&mut cluster, &metadata).await;
     metadata
@@ -298,7 +299,8 @@ async fn moving_group_survives_replica_loss_before_new_replica_has_data() {
         .await
         .unwrap();
 
-    // The learner needs a snapshot, which is held back.
+    // Replica 4 will need a snapshot of the group, because the logs were purged. Block that
+    // transfer.
     let initial_snapshot_count = *cluster.snapshot_gate.started_count.borrow();
     cluster
         .snapshot_gate

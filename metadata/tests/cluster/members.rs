@@ -19,7 +19,7 @@ async fn lagging_replica_catches_up_by_snapshot() {
     }
     purge_logs(&cluster, &writer.metadata).await;
     cluster.start_replica(3).await.unwrap();
-    // Once replica 1 is stopped, a majority requires the replica that was down.
+    // Once replica 1 is stopped, a majority requires replica 3.
     wait_until_caught_up(&writer.metadata, 3).await;
     cluster.stop(1).await;
     for number in 0..60u8 {
@@ -174,8 +174,8 @@ async fn replicas_with_lost_stores_rejoin_until_no_original_replica_is_left() {
     writer.write("after", 1).await;
     assert_eq!(writer.read_etag_byte("after").await, Some(1));
 
-    // The replica keeps its new id even without `replace_lost`. But if the configuration assigns
-    // that id to another replica, the directory is rejected.
+    // The replica keeps its new id (5) even without `replace_lost`. But if the configuration lists
+    // id 5 as another replica, the directory is rejected.
     cluster.stop(2).await;
     cluster.replace_lost = false;
     cluster.start_replica(2).await.unwrap();
@@ -188,8 +188,8 @@ async fn replicas_with_lost_stores_rejoin_until_no_original_replica_is_left() {
         error.to_string().contains("belongs to replica 5"),
         "{error}"
     );
-    // A copy of the directory cannot be used for a new replica either, since two replicas would
-    // vote under one id.
+    // Nor can the directory be used by a replica that is configured with a new id, 9. If it were a
+    // copy, two replicas would vote under id 5.
     let mut config = cluster.config(2);
     let address = config.peers.remove(&2).unwrap();
     (config.id, config.peers) = (9, config.peers.into_iter().chain([(9, address)]).collect());
@@ -261,8 +261,8 @@ async fn client_survives_migration_of_all_replicas() {
             .await
             .unwrap();
         writer.write(&format!("moved-{old_id}"), 1).await;
-        // Make a configuration change. Once the client sees this change, it also knows of the
-        // earlier membership change.
+        // Add a user, as a configuration change that the test can wait for. Once the client sees
+        // it, the client also knows of the earlier membership change.
         let access_key = format!("user-{old_id}");
         let user = User {
             access_key: access_key.clone(),
@@ -352,7 +352,8 @@ async fn lost_learner_does_not_block_rejoin() {
     cluster.stop(3).await;
     std::fs::remove_dir_all(cluster.dir(3)).unwrap();
     cluster.start_replica(3).await.unwrap();
-    // Removing the lost learner does not remove a replica that is joining concurrently.
+    // Removing the dead learner, replica 4, must not also remove the rejoining replica, which may
+    // be a learner at this point.
     metadata.change_voters(None, Some(4)).await.unwrap();
     wait_for_voters(&mut cluster, &metadata, &[1, 2, 5]).await;
 }
@@ -363,7 +364,8 @@ async fn rejoin_succeeds_if_lost_member_is_removed_meanwhile() {
     cluster.stop(3).await;
     std::fs::remove_dir_all(cluster.dir(3)).unwrap();
 
-    // Let the replica join group 0, but hold back the snapshot of the next metadata group.
+    // Let snapshots through one at a time until the replica has joined group 0, so that it is still
+    // joining the other groups.
     cluster.snapshot_gate.allowed_count.send_replace(0);
     cluster.start_replica(3).await.unwrap();
     let deadline = Instant::now() + TIMEOUT;
@@ -451,9 +453,9 @@ pub async fn start_new_replica(cluster: &Cluster, id: u64) -> (MetadataServer, S
     (MetadataServer::start(config).await.unwrap(), listen_address)
 }
 
-/// Asserts that adding a replica again writes nothing to the log. A new membership entry would
-/// restart replication on every client retry, so a snapshot slower than the client's timeout would
-/// never finish.
+/// Asserts that adding a replica again writes nothing to the log. Otherwise every client retry
+/// would add a membership entry, which restarts replication, and a snapshot transfer that takes
+/// longer than the client's timeout would never finish.
 async fn assert_repeated_add_is_noop(metadata: &Metadata, id: u64, address: SocketAddr) {
     let log_positions = async || {
         let status = fetch_status(metadata).await;
@@ -465,7 +467,7 @@ async fn assert_repeated_add_is_noop(metadata: &Metadata, id: u64, address: Sock
             .map(|view| (view.term, view.last_log_index))
             .collect::<Vec<_>>()
     };
-    // Retry, since other writes may interfere.
+    // Retry, since background writes may also advance the log.
     for _ in 0..100 {
         let initial_positions = log_positions().await;
         metadata.add_replica(id, address).await.unwrap();
@@ -499,7 +501,8 @@ pub async fn wait_for_voters(cluster: &mut Cluster, metadata: &Metadata, voters:
     }
 }
 
-/// Triggers a purge of all logs, and waits for it.
+/// Checkpoints every running replica, which triggers a log purge, and waits until each has purged
+/// some entries in all of its groups.
 pub async fn purge_logs(cluster: &Cluster, metadata: &Metadata) {
     for server in cluster.servers.values() {
         server.checkpoint().await;
@@ -523,8 +526,8 @@ pub async fn purge_logs(cluster: &Cluster, metadata: &Metadata) {
     }
 }
 
-/// Triggers a purge, and waits until a follower of each metadata group has purged its log past the
-/// position in `earlier_status`.
+/// Triggers a purge, and waits until, in each group other than group 0, some follower has purged
+/// beyond the group's last log index in `earlier_status`.
 async fn purge_logs_past(cluster: &Cluster, metadata: &Metadata, earlier_status: &MetadataStatus) {
     for server in cluster.servers.values() {
         server.checkpoint().await;
@@ -573,7 +576,7 @@ fn has_caught_up(status: &MetadataStatus, id: u64) -> bool {
         .replicas
         .iter()
         .find(|(_, replica)| replica.replica == id);
-    // A group's position is known only if its leader has responded.
+    // A group's current applied index is known only if its leader responded to the status request.
     let is_reachable = |leader| {
         status
             .replicas

@@ -23,7 +23,7 @@ use tenfour_types::{
     VersionRef, Versioning,
 };
 
-/// Takes a full backup, and returns its catalogue and snapshots.
+/// Takes a full backup, and returns its catalogue and the snapshot bytes of each metadata group.
 async fn take_full_backup(metadata: &Metadata) -> (Catalogue, Vec<Vec<u8>>) {
     collect_exports(metadata.export_all().await.unwrap(), 4).await
 }
@@ -169,8 +169,8 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
     for key_number in 0..40u8 {
         writer.write(&format!("key-{key_number}"), key_number).await;
     }
-    // Create buckets while the snapshot is taken, so that configuration changes (fences) are still
-    // propagating from group 0 to the other groups.
+    // Create buckets while the backup is taken, so that it catches configuration changes (fences)
+    // that are still propagating from group 0 to the other groups.
     let (stop_tx, stop_rx) = tokio::sync::watch::channel(false);
     let bucket_creator = tokio::spawn({
         let metadata = writer.metadata.clone();
@@ -319,8 +319,8 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
         assert_eq!(reply, Err(IndexRejection::Locked));
         ticket.mark_decided();
     }
-    // The restore ends all earlier leases. A group rejects such a lease once it has applied the
-    // corresponding fence. New leases get ids that were never used.
+    // The restore ends all earlier leases. A group rejects commands under such a lease once it has
+    // learned of this from group 0. New leases get ids that were never used.
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let old_lease_put = writer.put_command(
@@ -352,7 +352,7 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
         Ok(ClusterSuccess::Backup(7)),
         "a backup number from before the restore must not be reused"
     );
-    // The restored replicas work without further setup.
+    // The restored replicas form a working Raft cluster, which tolerates the loss of one of them.
     cluster.stop(2).await;
     writer.write("after", 4).await;
     assert_eq!(writer.read_etag_byte("after").await, Some(4));
@@ -385,7 +385,7 @@ async fn incremental_chain_restores_any_point_across_failovers() {
         writer
             .write(&format!("new-{backup_number}"), backup_number as u8)
             .await;
-        // Restart each replica in turn, including the leader.
+        // Restart a different replica before each backup, so that the leader is restarted too.
         let restarted_id = backup_number - 1;
         cluster.stop(restarted_id).await;
         writer.write("meanwhile", backup_number as u8).await;
@@ -495,7 +495,8 @@ async fn incremental_chain_restores_any_point_across_failovers() {
             read_etag_byte("new-4".to_owned()).await.is_some(),
             restored_backup_number == 4
         );
-        // A restore ends the backup series, so that no incremental backup builds on the lost state.
+        // A restore ends the backup series, so that the next backup is a full one rather than an
+        // increment on top of the lost state.
         let series = match metadata
             .cluster_query(ClusterQuery::BackupSeries)
             .await

@@ -11,7 +11,8 @@ use tenfour_metadata::{MetadataServer, MetadataServerConfig, RaftTiming};
 const OBJECT_COUNT: u8 = 50;
 
 /// Returns a cluster in which only replica 1 is running, and only replica 1 has the acknowledged
-/// objects. Replica 3 was down when they were written, and replica 2 has been rolled back.
+/// objects. Replica 3 was down when they were written, and replica 2's directory has been replaced
+/// with a copy from before the writes.
 async fn roll_back_replica_2() -> (Cluster, ObjectWriter) {
     let mut cluster = Cluster::start().await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
@@ -75,7 +76,8 @@ async fn rolled_back_follower_catches_up_again() {
 async fn stale_replicas_do_not_outvote_up_to_date_replica() {
     let (mut cluster, writer) = roll_back_replica_2().await;
     cluster.stop(1).await;
-    // Give replicas 2 and 3 shorter timeouts, so that they campaign long before replica 1.
+    // Give replicas 2 and 3 shorter election timeouts, so that they start elections long before
+    // replica 1.
     for (id, election_timeout_ms) in [(1, 4000), (2, 1500), (3, 1500)] {
         let timing = RaftTiming {
             heartbeat_interval: Duration::from_millis(700),

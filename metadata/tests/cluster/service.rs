@@ -323,8 +323,8 @@ async fn node_is_marked_down_when_silent_and_up_when_heartbeats_resume() {
             .unwrap();
         tokio::time::sleep(Duration::from_millis(600)).await;
         let map = metadata.refresh_map().await.unwrap();
-        // Check only if little time has passed: on a busy machine, the node may already have been
-        // marked down again.
+        // Check only if less than `NODE_DOWN_AFTER` has passed, and otherwise retry: on a busy
+        // machine, the node may already have been marked down again.
         if start_time.elapsed() < NODE_DOWN_AFTER {
             assert_eq!(
                 (map.nodes[&node].state, ClusterSuccess::Epoch(map.epoch)),
@@ -596,8 +596,8 @@ async fn large_backlog_of_overwritten_data_is_released_after_read_ends() {
         IndexResponse::PendingRelease(Some(_))
     ));
     drop(read_guard);
-    // Each watermark releases only some of the overwritten data, depending on the group's load.
-    // Repeat until none is left.
+    // Each published watermark frees only some of the overwritten data, depending on the group's
+    // load. Publish repeatedly until none is left.
     let deadline = Instant::now() + TIMEOUT;
     while query_pending_release().await != IndexResponse::PendingRelease(None) {
         assert!(
@@ -719,8 +719,8 @@ async fn client_connections_use_tcp_keepalive() {
     );
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        // The columns are: local address, remote address, state (01 is established), queues, and
-        // timer (02 is keepalive).
+        // After the row number, the columns are: local address, remote address, state (01 is
+        // established), queue sizes, and active timer (00 is none, 02 is keepalive).
         let socket_table = std::fs::read_to_string("/proc/self/net/tcp").unwrap();
         let rows = socket_table
             .lines()

@@ -1,4 +1,4 @@
-//! Tests of replicas behind slow or partitioned links.
+//! Tests of replicas whose network connections are slow or partitioned.
 
 use crate::harness::{Cluster, ObjectWriter, TIMEOUT, fetch_status};
 use crate::members::wait_until_caught_up;

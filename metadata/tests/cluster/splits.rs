@@ -209,8 +209,8 @@ async fn split_under_load_loses_and_duplicates_nothing() {
     cluster.stop_all().await;
 }
 
-/// Waits until all replicas have applied the same entry of a group, and compares their rows. A
-/// replica that is reachable under two addresses appears twice among the digests.
+/// Waits until all replicas of `group` have the same applied index, then checks that the digests of
+/// their tables are equal. A replica that is reachable at two addresses contributes two digests.
 async fn assert_replicas_match(metadata: &Metadata, group: MetaGroupId) {
     let start_time = Instant::now();
     loop {

@@ -1,9 +1,10 @@
 //! Classifies shard copies as garbage or needed, from their stripes' states and the cluster map.
 //!
-//! Invariant: a copy is tombstoned only on the basis of a map fetched after the stripe rows. That
-//! newer map is safe to use with every row, for two reasons. The map shows a slot's move as
-//! complete only after every metadata group has committed the move. Also, a row written under an
-//! older map records each shard's actual disk, as a placement override.
+//! Invariant: the decision to tombstone a copy always uses a cluster map that was fetched after the
+//! stripe rows. A map that is newer than a row is safe to use with it, for two reasons. First, the
+//! map shows a placement group slot's move to another disk as complete only after every metadata
+//! group has committed the move. Second, a row written under an older map records each shard's
+//! actual disk as a placement override.
 
 use super::{CollectError, Worker};
 use crate::store::StoredCopy;
@@ -17,7 +18,7 @@ use tenfour_types::{DiskId, MetaGroupId, ShardIndex, StripeId};
 /// Selects the cluster map to use.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum MapSource {
-    /// The node's cached map, which is sufficient for finding candidates.
+    /// The node's cached map. It may be stale, so use it only to find candidates for tombstoning.
     Cached,
     /// The newest map, fetched after the stripe rows. Required before tombstoning.
     Latest,
@@ -27,11 +28,13 @@ pub(super) enum MapSource {
 #[derive(Default, Debug)]
 pub(super) struct Classification {
     pub(super) garbage: Vec<StoredCopy>,
-    /// Copies of stripes that may still be committed.
+    /// Number of copies whose stripe is not committed yet, but still may be.
     pub(super) undecided_count: u64,
-    /// Copies of stripes that the metadata does not know.
+    /// Number of copies whose stripe the metadata service cannot classify (`StripeState::Unknown`).
+    /// They are kept.
     pub(super) unknown_count: u64,
-    /// The log index that each metadata group had applied when it was queried.
+    /// For each metadata group that was queried, the lowest applied Raft log index among its
+    /// responses.
     pub(super) applied_indexes: BTreeMap<MetaGroupId, u64>,
 }
 
@@ -105,9 +108,10 @@ impl Worker {
     }
 }
 
-/// Returns whether readers may need this copy, now or once a pending repair commits. A referenced
-/// stripe needs the copy if a placement override points to this disk, or if the shard's slot is on
-/// this disk or is still moving off it.
+/// Returns whether readers may need the copy of shard `index` on `disk_id`, now or once a pending
+/// repair commits. If the stripe is still referenced, the copy is needed when a placement override
+/// points to this disk, or when the shard's placement group slot is assigned to this disk or is
+/// still being moved away from it.
 fn is_needed(
     map: &ClusterMap,
     stripe_state: &StripeState,

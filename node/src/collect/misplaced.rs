@@ -1,7 +1,7 @@
-//! Filters out the copies that are on their home disk (the disk that the map assigns to their
-//! slot), which is nearly all of them. The filter is cheap: one metadata query lists the stripes in
-//! the disk's placement groups, and so covers thousands of copies. Only the remaining copies need
-//! individual lookups.
+//! Speeds up garbage collection by skipping the copies that are on their home disk (the disk that
+//! the cluster map assigns to their placement group slot). Nearly all copies are. One metadata
+//! query lists the stripes in the disk's placement groups, which covers thousands of copies. Only
+//! the remaining copies need a lookup per stripe.
 //!
 //! Invariant: a copy is filtered out only if [`Worker::classify`] would also keep it.
 
@@ -51,9 +51,9 @@ impl Worker {
         slots: &DiskSlots,
         copies: Vec<StoredCopy>,
     ) -> Result<Vec<StoredCopy>, CollectError> {
-        // Skip the filter if the metadata replicas are too old to support its query. Also skip it
-        // when a test injects `VerifiedCopyNotPinned`, since that bug affects only the per-stripe
-        // lookup.
+        // Return all copies if the cluster's feature level is too low for the `StripeIds` query. Do
+        // the same when a test plants the bug `VerifiedCopyNotPinned`: it is in `is_needed`, and
+        // this filter would hide it.
         if self.metadata.level() == Level::FIRST || is_planted(Bug::VerifiedCopyNotPinned) {
             return Ok(copies);
         }

@@ -2,28 +2,28 @@
 //!
 //! **What is garbage.** There are two kinds:
 //!
-//! - A copy of a stripe that has no row and never will. Either the object was deleted or replaced
-//!   and has no readers left, or it was never committed.
-//! - A surplus copy of a shard that, according to its row, is on another disk. Such copies are left
-//!   by hedged writes, by completed slot moves, and by repairs that return a shard to its home (its
-//!   slot's disk).
+//! - A copy of a stripe that has no row in the stripe table and never will. Either the object was
+//!   deleted or replaced and has no readers left, or the stripe was never committed.
+//! - A surplus copy of a shard that, according to the stripe's row, is on another disk. Such copies
+//!   are left by hedged writes, by moving a placement group slot to another disk, and by repairs
+//!   that return a shard to its home disk (the disk assigned to its slot).
 //!
 //! Only the metadata ([`StripeState`] and the map) decides what is garbage, never a clock.
 //!
 //! **Why it is safe** under concurrency is explained in `docs/adr/0006-garbage-collection.md`. In
 //! short:
 //!
-//! - Candidates are checked a second time, under a lock that stops this node from confirming any
-//!   copy as good ([`DiskStore::lock_for_tombstoning`]). That check fetches the map after the
-//!   stripe rows.
+//! - Candidates are checked a second time, with a cluster map fetched after the stripe rows.
+//!   Meanwhile, [`DiskStore::lock_for_tombstoning`] stops this node from telling repair that a copy
+//!   on the disk exists.
 //! - A copy on its shard's home disk is kept as long as the stripe row exists, even if the row
 //!   points to another disk.
-//! - The metadata service is trusted only if its state is the one that the disk last saw, or a
-//!   successor of that state (see `trust`).
+//! - Nothing is tombstoned if the metadata service has lost its state or was rolled back since the
+//!   disk last saw it (see `trust`).
 //!
-//! The only persistent state is the metadata incarnation stored on each disk. After a restart, the
-//! collector scans everything again. A round (one pass over all copies) starts only if something
-//! has changed since the last round.
+//! The collector persists only the id and the applied log indexes of the metadata state that each
+//! disk last saw (the *metadata incarnation*). After a restart, it scans everything again. A round
+//! (one pass over all copies) starts only if something has changed since the last round.
 //!
 //! [`StripeState`]: tenfour_metadata_client::api::index::StripeState
 
@@ -126,9 +126,9 @@ enum CollectError {
 /// The disks that a round sweeps: those that were open when the round started, except any whose
 /// earlier sweep is still running.
 type DisksToSweep = BTreeMap<DiskId, Arc<DiskStore<Buffer>>>;
-/// Sweeps that are waiting for an unresponsive disk. Cancelling one would release the disk's
-/// tombstoning lock, and the node could then confirm a copy as good while its tombstone is pending.
-/// So they keep running.
+/// Sweeps that are waiting for an unresponsive disk. They are left running: cancelling one would
+/// release the disk's tombstoning lock, and the node could then tell repair that a copy exists
+/// while its tombstone is still being written.
 type StalledSweeps = BTreeMap<DiskId, BackgroundTask<Result<RoundStats, CollectError>>>;
 
 /// The state that determines a round's result. While it is unchanged, another round would find no

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use tenfour_metadata_client::api::cluster::GcProgress;
 
-/// The result of one round over all disks.
+/// Statistics of one disk's sweep, or their sum over all disks of a round.
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct RoundStats {
     pub(super) copies_undecided: u64,

@@ -1,7 +1,7 @@
 //! Scans all shard copies on a disk, and tombstones the garbage.
 //!
-//! Invariant: from a batch's final metadata query until its tombstones are durable, this node does
-//! not confirm any copy on the disk as good.
+//! Invariant: from a batch's final metadata query until its tombstones are durable, the sweep holds
+//! the disk's tombstoning lock, so this node cannot tell repair that a copy on the disk exists.
 
 use super::classify::MapSource;
 use super::misplaced::DiskSlots;
@@ -16,8 +16,8 @@ use tenfour_types::Scaled;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-/// Number of copies listed per page. With larger pages, fewer metadata queries are needed to rule
-/// out the copies that are on their home disk.
+/// Number of copies read from the shard index per page. Larger pages need fewer metadata queries in
+/// `find_misplaced`.
 const PAGE_COPIES: usize = 4096;
 /// Copies per tombstone batch.
 const TOMBSTONE_BATCH_SIZE: usize = 512;
@@ -25,7 +25,8 @@ const TOMBSTONE_BATCH_SIZE: usize = 512;
 pub(super) struct DiskSweep<'a> {
     pub(super) worker: &'a Worker,
     pub(super) store: &'a Arc<DiskStore<Buffer>>,
-    /// Notified when the disk does not respond.
+    /// Notified when a disk operation exceeds `RESPONSE_TIMEOUT`, so that the round can move on to
+    /// the next disk.
     pub(super) stall_signal: &'a Notify,
 }
 
@@ -99,8 +100,8 @@ impl DiskSweep<'_> {
             .worker
             .classify(self.store.id(), candidates, MapSource::Latest)
             .await?;
-        // Check the metadata state after the queries, not before. Only then does the check prove
-        // that the responses came from the state that the disk trusts.
+        // Check for a metadata reset or rollback after the queries. A check before them would miss
+        // one that happens in between, and so would not prove that the responses can be trusted.
         self.check_metadata_state(&classification.applied_indexes, incarnation)
             .await?;
         let keys: Vec<ShardKey> = classification.garbage.iter().map(|copy| copy.key).collect();

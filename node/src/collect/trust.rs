@@ -1,14 +1,14 @@
 //! Decides whether to trust the metadata service when it reports that a shard is not needed.
 //!
-//! A service that lost its state and was reinitialised knows no stripes, and would classify every
-//! copy as garbage. A service that was rolled back would do so for everything written after the
-//! rollback point.
+//! A metadata service that lost its state and was reinitialised knows no stripes, and would
+//! classify every copy as garbage. One that was rolled back would classify everything written after
+//! the rollback point as garbage.
 //!
-//! Each disk therefore stores a *metadata incarnation*: the random id ([`StateMark`]) of the
-//! metadata state that the disk first saw, and each metadata group's applied log index. If the mark
-//! differs or an applied index has gone backwards, garbage collection on the disk is suspended. It
-//! resumes when an operator confirms that the new state covers all shards. Confirming assigns a new
-//! mark, so a later rollback is detected again.
+//! Each disk therefore stores a *metadata incarnation*: the random id ([`StateMark`], or *mark*) of
+//! the metadata state that the disk first saw, and each metadata group's applied log index. If the
+//! service's mark differs or an applied index has gone backwards, garbage collection on the disk is
+//! suspended. It resumes when an operator confirms that the new state references every shard that
+//! is still needed. The confirmation assigns a new mark, so that a later rollback is detected too.
 //!
 //! Invariant: a state that was once distrusted does not become trusted merely because its log
 //! indexes catch up.
@@ -54,7 +54,8 @@ pub(crate) async fn find_disk_unknown_to_metadata(
         .await
     {
         Ok(response) => response != ClusterResponse::BackupsBeforeRestore(None),
-        // The query is unavailable during an upgrade, so assume that a restore took place.
+        // The query is unavailable until the cluster's feature level is raised. Assume a restore,
+        // so that no reinitialisation is reported by mistake.
         Err(MetadataError::FeatureLevelTooLow { .. }) => true,
         Err(error) => return Err(error),
     };
@@ -125,8 +126,8 @@ impl DiskSweep<'_> {
                 return Ok(Some(incarnation));
             }
             Ok(None) => {}
-            // `check_metadata_state` stores the bitwise complement of the mark when it sees this
-            // state's applied indexes go backwards.
+            // This metadata state was rolled back: `check_metadata_state` saw an applied index go
+            // backwards, and recorded that by storing the bitwise complement of the mark.
             Ok(Some(MetadataIncarnation {
                 state_mark: stored_mark,
                 ..
@@ -160,8 +161,10 @@ impl DiskSweep<'_> {
         None
     }
 
-    /// Checks that the responses came from the metadata state that the disk trusts, and that no
-    /// metadata group's applied index has gone backwards.
+    /// Checks that the metadata service still has the mark in `incarnation`, and that none of
+    /// `applied_indexes` is below the index recorded there. On success, records `applied_indexes`
+    /// in `incarnation`. If an index has gone backwards, persistently marks the state as untrusted
+    /// on the disk.
     pub(super) async fn check_metadata_state(
         &self,
         applied_indexes: &BTreeMap<MetaGroupId, u64>,

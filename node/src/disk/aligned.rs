@@ -1,5 +1,5 @@
-//! A block-aligned heap buffer, for the node's own small reads and for zero fill. Shard data stays
-//! in registered memory instead.
+//! A block-aligned heap buffer, for the node's own small reads and for writing zeroes to files.
+//! Shard data uses RDMA-registered memory instead.
 
 use super::BLOCK_BYTES;
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};

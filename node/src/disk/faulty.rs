@@ -1,9 +1,9 @@
 //! An in-memory disk with fault injection, for tests.
 //!
 //! The disk tracks flushed and unflushed data separately. [`FaultyDisk::after_power_cut`] returns
-//! the disk as a power cut would leave it: flushed data and file names survive, and a seed decides
-//! which unflushed blocks survive too. As on Linux, a failed flush loses the data that it should
-//! have flushed, and the next flush succeeds.
+//! the disk as a power cut would leave it: flushed data and flushed directory entries survive, and
+//! a seed decides which unflushed blocks survive too. As on Linux, a failed flush loses the data
+//! that it should have flushed, and the next flush succeeds.
 
 use super::{BLOCK_BYTES, Disk, Engine, FileIdentity, IoMode, Read};
 use parking_lot::Mutex;
@@ -43,10 +43,10 @@ pub struct Faults {
     pub fail_reads: bool,
     /// Reads that touch this offset, in any file, fail with `EIO`.
     pub unreadable_offset: Option<u64>,
-    /// `(segments, count)`: the next `count` reads from the first `segments` segments fail with
-    /// `EIO`.
+    /// `(segments, count)`: the next `count` reads from segment files numbered below `segments`
+    /// fail with `EIO`.
     pub fail_segment_reads: (u32, u32),
-    /// The next call of this kind panics, as a bug would.
+    /// The next operation of this kind panics, to simulate a bug.
     pub panic_on: Option<DiskOp>,
     /// Duration of each flush. Lowering it also shortens flushes in progress.
     pub flush_delay: Duration,
@@ -230,8 +230,8 @@ impl State {
     }
 }
 
-/// Decrements a fault's countdown. If it is already 0, clears it and returns true: the fault is
-/// due.
+/// Advances a one-shot fault's countdown by one operation, and returns whether the fault fires now.
+/// It fires when the countdown is already 0, which also resets it to `None`.
 fn count_down_to_fault(counter: &mut Option<u32>) -> bool {
     match counter {
         Some(0) => {
@@ -275,7 +275,7 @@ impl Disk for FaultyDisk {
     fn truncate(&self, file: &FaultyFile, bytes: u64) -> io::Result<()> {
         let (mut state, length) = (self.state.lock(), bytes as usize);
         let file = state.files.get_mut(&file.0).ok_or_else(eio)?;
-        // A file system may make the new length durable at any time.
+        // Truncate the durable copy too: a file system may persist the new length without a flush.
         file.written.truncate(length);
         file.durable.truncate(length);
         file.dirty_offsets.retain(|offset| *offset < length);

@@ -42,7 +42,8 @@ pub trait Disk: Send + Sync + 'static {
     fn length(&self, file: &Self::File) -> io::Result<u64>;
     /// Shortens a file to `bytes`. The new length is durable after [`Engine::flush`].
     fn truncate(&self, file: &Self::File, bytes: u64) -> io::Result<()>;
-    /// Keeps other processes from opening this disk until the file is closed.
+    /// Takes an exclusive lock on `file`, which keeps other processes from using this disk until
+    /// the file is closed.
     fn lock(&self, file: &Self::File) -> io::Result<()>;
     /// Returns the names of the directory's files and subdirectories.
     fn list(&self) -> io::Result<Vec<String>>;
@@ -71,7 +72,7 @@ pub trait Disk: Send + Sync + 'static {
     fn io_mode(&self) -> IoMode;
 }
 
-/// Performs one thread's I/O.
+/// Performs one thread's reads, writes and flushes on the files of a [`Disk`].
 pub trait Engine: Send {
     /// An open file of the engine's disk.
     type File;
@@ -94,7 +95,7 @@ pub struct Read<'a, File> {
     pub offset: u64,
     /// The destination; its length is the length of the read.
     pub buffer: &'a mut [u8],
-    /// Set by the engine.
+    /// The outcome of the read, set by [`Engine::read`].
     pub result: io::Result<()>,
 }
 

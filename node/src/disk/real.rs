@@ -1,6 +1,6 @@
-//! The real disk: files in one directory. Uses `O_DIRECT` if the file system supports it, and
-//! `io_uring` for reads if the kernel supports it. Both are probed when the directory is opened,
-//! and stay fixed while it is open.
+//! A [`Disk`] backed by one directory of a real file system. Uses `O_DIRECT` if the file system
+//! supports it, and `io_uring` for reads if the kernel supports it. Support for both is probed
+//! once, when the directory is opened.
 //!
 //! Invariant: no error is swallowed, and a failed flush is never retried. The kernel drops the
 //! pages that it could not write, so a second flush would falsely succeed.

@@ -1,9 +1,9 @@
 //! A per-thread `io_uring` that runs a batch of reads concurrently, and waits for all of them. It
 //! is not an event loop.
 //!
-//! Writes do not use the ring, because the kernel would pass large direct writes to worker threads.
-//! A group commit is one contiguous range, so a single vectored write achieves the same parallelism
-//! for half the CPU time.
+//! Writes do not use the ring, because the kernel would hand large `O_DIRECT` writes to its worker
+//! threads. A group commit writes one contiguous range, so a single `pwritev` achieves the same
+//! parallelism for half the CPU time.
 //!
 //! Invariant: `read` does not return, or release its buffers, until every submitted read has
 //! completed.
@@ -28,9 +28,10 @@ pub(super) struct ReadRange<'a> {
 }
 
 impl Ring {
-    /// Returns a ring if the kernel permits one and supports reads on it. Rings appeared in Linux
-    /// 5.1, but `IORING_OP_READ` and probing only in 5.6 (io_uring_enter(2)). On Linux 5.1 to 5.5,
-    /// every read fails with `EINVAL`, which would be mistaken for a damaged disk.
+    /// Creates a ring, or returns `None` if the kernel forbids `io_uring` or lacks
+    /// `IORING_OP_READ`. Linux 5.1 added `io_uring`, but that opcode and opcode probing came only
+    /// in 5.6 (io_uring_enter(2)). Without this check, every read on Linux 5.1 to 5.5 would fail
+    /// with `EINVAL`, and the disk would appear damaged.
     pub(super) fn new() -> Option<Self> {
         let (ring, mut probe) = (IoUring::new(QUEUE_DEPTH).ok()?, Probe::new());
         ring.submitter().register_probe(&mut probe).ok()?;
@@ -118,7 +119,8 @@ fn supports_read_opcode(probe: &Probe) -> bool {
     probe.is_supported(opcode::Read::CODE)
 }
 
-/// Aborts the process. Nothing else is safe while the kernel may still write to borrowed memory.
+/// Aborts the process. Returning or unwinding would release buffers that the kernel may still write
+/// to.
 fn abort_process(reason: &str) -> ! {
     tracing::error!(
         reason,

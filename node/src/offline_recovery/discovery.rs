@@ -13,10 +13,11 @@ use tenfour_types::{ClusterId, NodeId, Wire};
 /// The result of [`discover`].
 #[derive(Debug, Default)]
 pub struct DiscoveredCluster {
-    /// The seed nodes, followed by the nodes that were discovered through them. Includes nodes that
-    /// did not respond.
+    /// The seed nodes (the addresses passed to [`discover`]), followed by the nodes that were
+    /// discovered through them. Includes nodes that did not respond.
     pub nodes: Vec<NodeAddress>,
-    /// The newest topology that any node reported.
+    /// The newest topology (the addresses of all nodes and metadata replicas) that any node
+    /// reported.
     pub topology: Option<Topology>,
 }
 

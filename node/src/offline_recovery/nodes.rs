@@ -1,7 +1,8 @@
-//! Reads disks through their nodes, which may be waiting for metadata or running without it.
+//! Reads disks over the network, through nodes that are waiting for the metadata service or running
+//! without it.
 //!
-//! Transient failures are retried: a disk that is busy or still opening, or a broken connection. A
-//! node that stays unreachable is abandoned, and its disks then appear empty.
+//! Transient failures are retried: a disk that is busy or still opening, or a broken connection. If
+//! a node stays unreachable, its requests are no longer retried, and its disks appear empty.
 
 use super::{RecoveryDisks, RecoverySource, RecoverySourceError};
 use crate::peer::{FetchError, Peer, PeerError, RESPONSE_TIMEOUT};
@@ -59,9 +60,9 @@ impl NodeAddress {
 }
 
 impl RecoveryDisks {
-    /// Lists the disks of these nodes. Also returns a (node name, reason) pair for each node or
-    /// disk that failed. Later reads from the disks block the calling thread, and need this
-    /// function's tokio runtime to be still running.
+    /// Connects to these nodes, and opens their disks for reading. Also returns a (node name,
+    /// reason) pair for each node or disk that failed. Reading from the disks later blocks the
+    /// calling thread, and requires the tokio runtime that ran this function to be still running.
     pub async fn from_nodes(
         cluster: ClusterId,
         cluster_key: ClusterKey,
@@ -79,7 +80,7 @@ impl RecoveryDisks {
         for (address, listing) in addresses.iter().zip(listings) {
             match listing {
                 Ok((readable_disks, disk_errors)) => {
-                    // Deduplicate nodes that were listed twice.
+                    // Skip disks that were already added: two addresses may lead to the same node.
                     let new_disks = readable_disks
                         .into_iter()
                         .filter(|disk| seen_disks.insert(disk.id()));
@@ -104,7 +105,8 @@ impl RecoveryDisks {
     }
 }
 
-/// Opens a fabric domain with the providers that these nodes need.
+/// Opens a transport `Domain` with the providers (TCP, verbs or shm) that these nodes' endpoints
+/// use.
 pub(super) fn open_domain_for(
     cluster_key: &ClusterKey,
     addresses: &[NodeAddress],

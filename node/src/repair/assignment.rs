@@ -12,7 +12,7 @@ use tenfour_types::{DiskId, PlacementGroupId, ShardIndex, StripeRow};
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct NeededShard {
     pub(super) index: ShardIndex,
-    /// The shard's home: the disk that the map assigns to its slot.
+    /// The disk that the cluster map assigns to the shard's slot in its placement group.
     pub(super) home_disk: DiskId,
     /// The disk that holds the shard instead of its home disk, if the stripe row records such a
     /// placement override.
@@ -23,7 +23,7 @@ pub(super) struct NeededShard {
 pub(super) struct RepairAssignment<'a> {
     map: &'a ClusterMap,
     local_disks: BTreeSet<DiskId>,
-    /// Slots that are moving to a local disk.
+    /// Placement group slots that are moving to a local disk, each with that disk.
     moving_slots: BTreeMap<(PlacementGroupId, ShardIndex), DiskId>,
     postponed_shards: Option<&'a FailedShards>,
 }
@@ -47,7 +47,8 @@ impl<'a> RepairAssignment<'a> {
         }
     }
 
-    /// Excludes the shards whose repair was postponed after a failure, and their slots.
+    /// Excludes the shards whose repair was postponed after a failure, and removes those shards'
+    /// slots from `moving_slots`.
     pub(super) fn without_postponed(mut self, postponed_shards: &'a FailedShards) -> Self {
         self.moving_slots
             .retain(|slot, _| !postponed_shards.slots.contains(slot));
@@ -55,14 +56,14 @@ impl<'a> RepairAssignment<'a> {
         self
     }
 
-    /// Returns the slots that are moving to a local disk. Repair must report each move when it is
-    /// complete.
+    /// Returns the placement group slots that are moving to a local disk. Once all of a slot's
+    /// shards have arrived, repair must report the move as complete to the metadata service.
     pub(super) fn moving_slots(&self) -> &BTreeMap<(PlacementGroupId, ShardIndex), DiskId> {
         &self.moving_slots
     }
 
-    /// Returns whether `new_map` moves a slot from a lost disk to this node, and this assignment
-    /// does not include that slot yet.
+    /// Returns whether `new_map` moves a slot from a lost disk (or a node that is out) to this
+    /// node, and this assignment neither includes nor has postponed that slot.
     pub(super) fn has_uncovered_losses(&self, new_map: &ClusterMap) -> bool {
         let is_source_lost = |source: &DiskId| {
             let node = new_map
@@ -94,7 +95,8 @@ impl<'a> RepairAssignment<'a> {
             .any(|slot| !is_covered(slot) && has_lost_source(slot))
     }
 
-    /// Returns selectors for the stripe rows that may have [`RepairAssignment::needed_shards`].
+    /// Returns the selectors for a stripe table scan. They match every row for which
+    /// [`RepairAssignment::needed_shards`] may be non-empty.
     fn selectors(&self) -> Vec<StripeSelector> {
         let slots = (0..).map(PlacementGroupId).zip(&self.map.groups).flat_map(
             |(group_id, placement_group)| {
@@ -118,8 +120,8 @@ impl<'a> RepairAssignment<'a> {
             .collect()
     }
 
-    /// Scans the stripe rows that have [`RepairAssignment::needed_shards`]. The scan may return
-    /// other rows too.
+    /// Starts a scan of the stripe rows for which [`RepairAssignment::needed_shards`] is non-empty.
+    /// The scan may return other rows too.
     pub(super) fn scan_rows(&self, metadata: &Metadata) -> RowScan {
         let fallback = if self.moving_slots.is_empty() {
             ScanFallback::WithOverrides
@@ -152,8 +154,8 @@ impl<'a> RepairAssignment<'a> {
         row.shards().filter_map(needed_shard).collect()
     }
 
-    /// Returns a stripe's urgency rank: 1 plus the number of further node losses that it survives,
-    /// or 0 if it is unreadable. Lower ranks are more urgent.
+    /// Returns 1 plus the number of further node losses that the stripe can survive, or 0 if it is
+    /// already unreadable. Lower ranks are more urgent.
     pub(super) fn urgency_rank(&self, row: &StripeRow) -> usize {
         self.map
             .redundancy(row)

@@ -1,12 +1,12 @@
-//! Adapts the number of concurrent stripe repairs to the disk and link capacity that clients do not
-//! use.
+//! Adapts the number of concurrent stripe repairs, so that repair uses only the disk and network
+//! capacity that clients leave idle.
 //!
 //! This node does not know the load on the disks, links and CPUs involved, so it uses repair
 //! latency as the signal. Concurrency grows while most repairs take little longer than the fastest
 //! one. It shrinks, down to a minimum, when most take several times as long.
 //!
-//! Stripes that would survive few further losses are not throttled. If an operator has set a repair
-//! bandwidth, concurrency is not adapted.
+//! Stripes that can survive at most one further node loss always get the maximum concurrency. So do
+//! all stripes if an operator has set `repair_bandwidth`.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -19,19 +19,20 @@ const INITIAL_STRIPES_PER_DISK: usize = 4;
 const MAX_STRIPES_PER_DISK: usize = 24;
 /// Maximum bytes of shards being rebuilt at once, per disk.
 ///
-/// Rebuilding reads ten times this amount. In a small cluster, each disk then has about eight large
-/// shards queued, which fills its reader thread's batch. A higher limit would not be faster. It
-/// would only cause more page faults on all nodes, and those cost more than the reconstruction
-/// itself.
+/// Rebuilding a shard reads ten others, so ten times this amount is being read. In a small cluster,
+/// each disk then has about eight large shard reads queued, which is a full batch for its reader
+/// thread. A higher limit would not be faster. It would only cause more page faults on all nodes,
+/// and those cost more than the reconstruction itself.
 const MAX_BYTES_PER_DISK: usize = 8 << 20;
 /// A repair counts as slow if it takes more than this many times as long as the fastest one, plus
 /// `SLOW_MARGIN`.
 const SLOW_FACTOR: u32 = 4;
 const SLOW_MARGIN: Duration = Duration::from_millis(20);
-/// The baseline latency is the minimum over the current and the previous window of this length.
+/// A repair's latency is compared with the fastest repair of the current and the previous time
+/// window. This is the length of a window.
 const BASELINE_WINDOW: Duration = Duration::from_secs(600);
-/// The urgency ranks of stripes that survive at most one further loss (`URGENT_RANK_MAX`), and
-/// exactly two (`AT_RISK_RANK`).
+/// Stripes up to `URGENT_RANK_MAX` can survive at most one further node loss, and get the maximum
+/// concurrency. Stripes of `AT_RISK_RANK` can survive exactly two, and get twice the current limit.
 const URGENT_RANK_MAX: usize = 2;
 const AT_RISK_RANK: usize = 3;
 
@@ -76,8 +77,9 @@ impl ConcurrencyLimit {
         }
     }
 
-    /// Returns whether a stripe of this rank may start while `running_stripes` others are being
-    /// repaired. `total_bytes` includes the new stripe.
+    /// Returns whether the repair of a stripe with this urgency rank may start while
+    /// `running_stripes` others are being repaired. `total_bytes` is the size of all shards being
+    /// rebuilt, including the new stripe's.
     pub(super) fn can_start(
         &self,
         urgency_rank: usize,

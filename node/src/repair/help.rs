@@ -1,10 +1,11 @@
 //! Remote reconstruction. A node that holds another shard of the stripe (a helper) reconstructs a
 //! lost shard, and sends it to the node that will store it.
 //!
-//! In a cluster of 14 nodes, all shards of a lost disk must be rebuilt on the other disks of the
-//! same node. Reconstructing them locally would pull ten times the lost data over that node's
-//! links. The node therefore spreads the work over as many helpers as it can keep busy. It
-//! reconstructs a shard itself only if the helpers have no memory for it.
+//! In a cluster of 14 nodes, each node holds one shard of every stripe, so all shards of a lost
+//! disk must be rebuilt on other disks of the same node. Reconstructing them locally would pull ten
+//! times the lost data over that node's network links. The node therefore spreads the work over as
+//! many helpers as it can keep busy. It reconstructs a shard itself only if the helpers fail, for
+//! example because they have no memory for it.
 //!
 //! Invariants: a helper stores nothing, and the requesting node accepts a shard only if it matches
 //! the digest in the stripe's row.
@@ -35,7 +36,7 @@ use tokio::time::timeout;
 /// requesting node abandons the connection, which also fails its other requests to this helper.
 const RECONSTRUCT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long other helpers are preferred after a helper rejects a request.
+/// After a helper rejects a request, other helpers are preferred for this long.
 const REJECTION_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Reconstructs shards for other nodes, when the shard service receives their requests.
@@ -46,8 +47,9 @@ pub(crate) struct ReconstructionHelper {
 }
 
 impl ReconstructionHelper {
-    /// Reconstructs a shard into `memory`, which must be large enough for its payload. Fails
-    /// immediately if there is no memory for the ten input shards.
+    /// Reconstructs shard `index` of a stripe into `memory`, which must be large enough for its
+    /// payload. Fails immediately with `Overloaded` if there is no memory for the ten input shards,
+    /// or if the rate limit would delay reading them too long.
     pub(crate) async fn reconstruct_shard(
         &self,
         row: StripeRow,
@@ -94,8 +96,8 @@ impl ReconstructionHelper {
                     Err(returned_memory) => memory = returned_memory,
                 }
             }
-            // One of the ten input shards was already wrong when it was stored. The requesting node
-            // will try other inputs.
+            // Every input passed verification, so one of them was already wrong when it was stored.
+            // The requesting node will try other inputs.
             Err(FetchError::WrongShard)
         });
         reconstruction
@@ -135,7 +137,8 @@ fn reconstruct_and_verify(
     })
 }
 
-/// The load that this node has put on each helper that it has used.
+/// For each helper that this node has used, the reconstructions that this node has outstanding
+/// there.
 #[derive(Default)]
 pub(super) struct HelperLoads(Mutex<BTreeMap<NodeId, HelperLoad>>);
 
@@ -147,18 +150,19 @@ struct HelperLoad {
     rejected_at: Option<Instant>,
 }
 
-/// Counts as one shard of a helper's load until dropped.
+/// Counts as one reconstruction in progress on the helper `node`, until dropped.
 pub(super) struct HelperGuard<'a> {
     loads: &'a HelperLoads,
     pub(super) node: NodeId,
 }
 
 impl HelperLoads {
-    /// Removes the least busy node from `nodes`, and returns a guard for it. Among equally busy
-    /// nodes, prefers a helper that was used before, and then the first in the list.
+    /// Picks the least busy helper in `nodes`, removes it from the list, and adds one shard to its
+    /// load until the returned guard is dropped. Helpers that recently rejected a request come
+    /// last. Ties go to a helper that was used before, and then to the first in the list.
     ///
-    /// Reusing helpers keeps their number small. Each helper needs memory for ten shards and
-    /// connections to all other nodes.
+    /// Reusing helpers keeps their number small, which matters because each one needs memory for
+    /// ten shards and connections to all other nodes.
     pub(super) fn take_least_busy(
         &self,
         nodes: &mut Vec<NodeId>,
@@ -253,7 +257,7 @@ mod tests {
     use tenfour_types::limits::TOTAL_SHARDS;
     use tenfour_types::{Digest, Epoch, LeaseId, MetaGroupId, PlacementGroupId, StripeId};
 
-    /// Fourteen nodes with a disk each, and a placement group over them.
+    /// Returns a map of fourteen nodes with one disk each, and one placement group that spans them.
     fn map() -> ClusterMap {
         let mut map = ClusterMap::default();
         for id in 0..TOTAL_SHARDS as u32 {

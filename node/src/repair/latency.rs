@@ -7,7 +7,8 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 use tenfour_types::DiskId;
 
-/// Samples expire after this long, so that a slow disk is tried again.
+/// A disk's latency is forgotten after this long without a new sample, so that a slow disk is
+/// eventually tried again.
 const SAMPLE_TTL: Duration = Duration::from_secs(10);
 /// The newest sample has weight `1 / EWMA_DIVISOR` in the exponential moving average.
 const EWMA_DIVISOR: u32 = 4;

@@ -1,8 +1,9 @@
 //! Repair: ensures that every shard that belongs on this node is present here.
 //!
-//! **Division of work.** Each shard has one home: the disk that the map assigns to its slot. The
-//! node with that disk repairs the shard, so no two nodes repair the same shard and no coordinator
-//! is needed. When a disk is lost, all the nodes that receive its slots repair it in parallel.
+//! **Division of work.** Each shard has one *home disk*: the disk that the cluster map assigns to
+//! the shard's slot in its placement group. The node with that disk repairs the shard, so no two
+//! nodes repair the same shard and no coordinator is needed. When a disk is lost, its slots are
+//! reassigned to other disks, whose nodes rebuild the shards in parallel.
 //!
 //! Repair looks for three kinds of shards:
 //!
@@ -10,9 +11,9 @@
 //! - Shards that were written to a disk other than their home ([`tenfour_types::Override`]).
 //! - Local copies that a read found damaged.
 //!
-//! Stripes that would survive the fewest further losses come first. If a shard's home disk is full,
-//! the shard stays on another disk, and such shards are spread over different nodes ([`spread`]). A
-//! lost shard is usually reconstructed by a node that has another shard of its stripe ([`help`]).
+//! Stripes that can survive the fewest further losses come first. A shard whose home disk is full
+//! stays on another disk; [`spread`] keeps such shards of one stripe on different nodes. A lost
+//! shard is usually reconstructed by a node that holds another shard of its stripe ([`help`]).
 //!
 //! **Why it is safe** with concurrent PUTs, overwrites, DELETEs and map changes is explained in
 //! `docs/adr/0005-repair.md`. In short:
@@ -20,13 +21,12 @@
 //! - A scan of the stripe table is trusted only if it started after every metadata group had
 //!   committed the map change.
 //! - Shards are immutable and identified by digest, so storing one twice is idempotent.
-//! - Repair sends two metadata commands: one marks slots as complete, and the other marks shards as
-//!   back on their home disks. The metadata service first checks each command against the current
-//!   state and the epoch of the slot's last move.
-//!
-//! Repair keeps no persistent state: after a restart it scans again, and finds the shards that it
-//! already stored. It uses a bounded amount of memory, and only the disk and link capacity that
-//! clients leave idle ([`concurrency`]). Repair deletes nothing. It also does not search for
+//! - Repair sends two metadata commands: one marks slot moves as complete, and the other records
+//!   that shards are back on their home disks. Before applying either, the metadata service checks
+//!   it against the current state, and against the map epoch in which the slot last moved.
+//! Repair keeps no persistent state: after a restart it scans again, and skips the shards that it
+//! has already stored. It uses a bounded amount of memory, and only the disk and network capacity
+//! that clients leave idle ([`concurrency`]). Repair deletes nothing. It also does not search for
 //! damage; readers and `scrub` detect that.
 
 mod assignment;
@@ -65,8 +65,8 @@ use tokio::time::{Instant, sleep, timeout};
 /// Interval between scans for shards that are not on their home disks. A new cluster map triggers a
 /// round (one repair pass) immediately.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Intervals between scans for shards whose home disks are full. The first applies after a scan
-/// that moved shards, and the second after a scan that moved none.
+/// Intervals between runs of `spread_shards`, which relocates shards whose home disks are full. The
+/// first interval follows a run that moved shards, and the second a run that moved none.
 const SPREAD_INTERVALS: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(300));
 /// Retry interval while the metadata groups are still committing a map change.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);

@@ -17,8 +17,9 @@ const RECONNECT_DELAY: Duration = Duration::from_secs(10);
 pub(super) struct PeerConnections {
     domain: Domain,
     hello: Hello,
-    /// Each node's connection, with its creation time. A round may take hours, so a failed
-    /// connection is replaced after [`RECONNECT_DELAY`].
+    /// Each node's connection, with the time of the last connection attempt. A round may take
+    /// hours, so a failed connection is retried once [`RECONNECT_DELAY`] has passed since that
+    /// time.
     connections: tokio::sync::Mutex<HashMap<NodeId, (Instant, PeerCell)>>,
 }
 
@@ -75,7 +76,8 @@ impl PeerConnections {
             ..self.hello.clone()
         };
         let advertised_endpoints = &map.nodes.get(&node)?.endpoints;
-        // Rotate the endpoints, so that different nodes use different links to the same peer.
+        // Start at a different endpoint for each pair of nodes, to spread connections over the
+        // peer's network interfaces.
         let rotation = self.hello.node.0.wrapping_add(node.0) as usize;
         for endpoint in self
             .domain

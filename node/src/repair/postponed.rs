@@ -1,12 +1,12 @@
 //! Postpones the retry of shards that a round failed to repair. A retry is expensive and usually
-//! fails again: it rereads all of a slot's shards, or reads nine shards of a stripe before it finds
-//! that a tenth is not available.
+//! fails again: it rereads every shard of a placement group slot, or reads nine shards of a stripe
+//! only to find that no tenth is available.
 //!
 //! All postponed shards are retried when the map changes or a local disk has space again, and
-//! otherwise with exponential backoff. Shards that become damaged or misplaced meanwhile are not
-//! postponed.
+//! otherwise with exponential backoff. The backoff does not delay shards that become damaged, or
+//! are written outside their home disks, in the meantime.
 //!
-//! Invariant: a skipped slot is never reported as complete.
+//! Invariant: the move of a slot that has postponed shards is never reported as complete.
 
 use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashSet};
@@ -17,15 +17,16 @@ use tokio::time::Instant;
 
 /// Initial and maximum backoff.
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(300));
-/// Maximum number of failed shards that are remembered individually. Misplaced shards beyond this
-/// limit are retried in every round, without backoff.
+/// Maximum number of failed shards that are remembered individually. Beyond this limit, failed
+/// shards that have a placement override are retried in every round, without backoff.
 const TRACKED_SHARDS_MAX: usize = 1 << 18;
 
 /// Shards that could not be repaired.
 #[derive(Default)]
 pub(super) struct FailedShards {
     pub(super) count: u64,
-    /// The slots of these shards, which must not be reported as complete.
+    /// The placement group slots of these shards. The moves of these slots must not be reported as
+    /// complete.
     pub(super) slots: HashSet<(PlacementGroupId, ShardIndex)>,
     shards: HashSet<(StripeId, ShardIndex)>,
 }
@@ -44,7 +45,7 @@ impl FailedShards {
     }
 }
 
-/// The state that a failed repair depended on. If it changes, a retry may succeed.
+/// The cluster state at the time of a failed repair. If it changes, a retry may succeed.
 #[derive(Clone, Default)]
 pub(super) struct RetryConditions {
     pub(super) epoch: Epoch,
@@ -82,8 +83,9 @@ impl PostponedShards {
         }
     }
 
-    /// Records the failures of a round, and starts or extends the backoff. Call it only for a round
-    /// that skipped no shards; the failures of other rounds are simply retried in the next round.
+    /// Records the failures of a round, and starts or doubles the backoff. Call this only for a
+    /// round that skipped no postponed shards. If a round did skip some, its new failures are not
+    /// recorded, and so are retried in the next round.
     pub(super) fn record(
         &self,
         conditions: RetryConditions,

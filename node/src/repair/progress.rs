@@ -13,7 +13,8 @@ pub(super) struct Counters {
     bytes_read: AtomicU64,
     /// The number of disks that were in service at the start of the last complete round.
     pub(super) checked_disk_count: AtomicUsize,
-    /// During a round: its start time, and `bytes_rebuilt` at that time.
+    /// The current round's start time, and the value of `bytes_rebuilt` at that time. `None`
+    /// between rounds.
     round_start: Mutex<Option<(Instant, u64)>>,
 }
 
@@ -29,7 +30,7 @@ impl Counters {
         *self.round_start.lock() = None;
     }
 
-    /// Corrects the number of remaining shards.
+    /// Replaces the running count of remaining shards with the count at the end of a round.
     pub(super) fn set_remaining(&self, shard_count: u64) {
         self.shards_remaining.store(shard_count, Ordering::Relaxed);
     }

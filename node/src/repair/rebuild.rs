@@ -33,7 +33,7 @@ const HELPER_ATTEMPTS_MAX: usize = 2;
 /// State shared by all stripes of a round.
 pub(super) struct RepairContext {
     pub(super) sources: ShardSources,
-    /// Limits the rate of moving shards that are not lost.
+    /// Limits the rate of rebalancing, which moves intact shards to their new home disks.
     pub(super) rebalance_limiter: RateLimiter,
     pub(super) helper_loads: HelperLoads,
     /// Local disks that rejected a shard because they are full or marked out. They get no more
@@ -49,8 +49,8 @@ enum LocalCopyStatus {
     Unknown,
 }
 
-/// Selects which disks a shard may be copied from. Poisoned (failed) disks may hang, so they are
-/// tried only if reconstruction fails.
+/// Selects which disks a shard may be copied from. Poisoned disks (those taken out of service after
+/// a fatal error) may hang, so they are tried only if reconstruction fails.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SourceDisks {
     Healthy,
@@ -68,8 +68,8 @@ pub(super) struct RepairJobResult {
     /// Shards that are now on their home disks.
     pub(super) repaired_shards: Vec<NeededShard>,
     pub(super) failed_shards: Vec<NeededShard>,
-    /// The repair's method and duration. `None` if the duration does not indicate the cluster's
-    /// load.
+    /// The repair's method and duration, as a sample for `ConcurrencyLimit`. `None` if the duration
+    /// says nothing about the cluster's load.
     pub(super) latency: Option<(RepairMethod, Duration)>,
 }
 
@@ -97,7 +97,7 @@ impl RepairJob {
         let (mut lost_shards, mut latency) = (Vec::new(), None);
         let record_memory_bytes = record_bytes(row.shard_bytes()).next_multiple_of(4096);
         if !missing_shards.is_empty() {
-            // Shards are copied sequentially, so one record's memory is enough.
+            // Shards are copied one at a time, so reserving memory for one shard record is enough.
             let _reservation = context.sources.pool.reserve(record_memory_bytes).await;
             for shard_to_repair in missing_shards {
                 let started_at = Instant::now();
@@ -114,8 +114,9 @@ impl RepairJob {
                                 &mut failed_shards,
                             )
                             .await;
-                        // Report no latency for a rebalancing move. Such moves have their own rate
-                        // limit, so their latency does not indicate load.
+                        // A copy without a placement override is a rebalancing move. Report no
+                        // latency for it: such moves have their own rate limit, so their duration
+                        // does not indicate load.
                         latency = shard_to_repair
                             .override_disk
                             .map(|_| (RepairMethod::Copied, started_at.elapsed()));
@@ -230,8 +231,9 @@ impl RepairContext {
         }
     }
 
-    /// Copies a shard from another disk that holds it: the disk in its stripe row's placement
-    /// override, or one of its slot's previous disks. Returns the record to store.
+    /// Fetches a shard from another disk that holds it: the disk named by the shard's placement
+    /// override, or a disk that its slot is moving away from. Returns the shard record to store on
+    /// the home disk.
     async fn copy_from_holder(
         &self,
         row: &StripeRow,
@@ -323,9 +325,10 @@ impl RepairContext {
     /// Reconstructs the lost shards from ten other shards, and stores those that match their
     /// digests. The rest stay in `lost_shards`.
     ///
-    /// If ten verified inputs yield a mismatch, one input was already wrong when its checksum was
-    /// computed. That input is most likely a parity shard, so each retry uses all available data
-    /// shards and different parity shards.
+    /// The first attempt verifies only the result, and later attempts also verify each input. If
+    /// ten verified inputs still yield a mismatch, one input was already wrong when its checksum
+    /// was computed. That input is most likely a parity shard, so each further attempt uses all
+    /// available data shards and different parity shards.
     async fn reconstruct_and_store(
         &self,
         row: &StripeRow,
@@ -345,8 +348,8 @@ impl RepairContext {
             }
             let lost_indices: Vec<ShardIndex> =
                 lost_shards.iter().map(|shard| shard.index).collect();
-            // After an unverified attempt, reread the same ten shards with verification, so that a
-            // node with a damaged copy detects the damage.
+            // If the attempt with unverified inputs failed, reread the same ten shards with
+            // verification, so that the node with the damaged copy detects the damage.
             let candidates = match candidates_to_reread.take() {
                 Some(candidates) => candidates,
                 None => {

@@ -19,7 +19,8 @@ use tenfour_types::Scaled;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
-/// Timeout for leasing a buffer. It should never expire, since the memory was reserved beforehand.
+/// Timeout for taking a buffer from the pool. It should never expire, since the memory was reserved
+/// beforehand.
 const BUFFER_LEASE_TIMEOUT: Duration = Duration::from_secs(10);
 const PAGE_BYTES: usize = 4096;
 /// Memory and connections are kept this long after a reconstruction for another node, since that
@@ -73,8 +74,8 @@ impl RepairResources {
         Ok(pool)
     }
 
-    /// Like `acquire_pool`, but for a reconstruction requested by another node. Restarts the idle
-    /// timeout.
+    /// Like `acquire_pool`, but for a reconstruction requested by another node. Keeps the pool
+    /// alive for another `HELPER_IDLE_TIMEOUT`.
     pub(super) fn acquire_pool_as_helper(&self) -> Result<Arc<RepairPool>, OpenError> {
         self.state.lock().last_helped_at = Some(Instant::now());
         self.acquire_pool()
@@ -125,8 +126,8 @@ impl RepairPool {
         })
     }
 
-    /// Waits for a memory reservation. A task must release its reservation before it makes another,
-    /// or tasks could deadlock waiting for each other.
+    /// Waits until `bytes` of the pool can be reserved. A task must release its reservation before
+    /// it makes another, or tasks could deadlock waiting for each other.
     pub(super) async fn reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.page_permits)
             .acquire_many_owned(self.pages_for_bytes(bytes))
@@ -145,7 +146,8 @@ impl RepairPool {
         bytes.div_ceil(PAGE_BYTES).min(self.total_pages) as u32
     }
 
-    /// Leases a buffer. The caller must hold a reservation.
+    /// Takes a buffer from the pool. The caller must hold a reservation from `reserve` or
+    /// `try_reserve` that covers it.
     pub(super) async fn lease(&self, bytes: usize) -> Result<Buffer, FetchError> {
         let result = timeout(BUFFER_LEASE_TIMEOUT.scaled(), self.pool.lease(bytes)).await;
         result

@@ -1,14 +1,15 @@
 //! A repair round: one pass that scans this node's part of the stripe table under one cluster map,
 //! and repairs the shards that it finds missing.
 //!
-//! Invariant: a slot is reported as complete only if both of these hold:
+//! Invariant: the move of a placement group slot is reported as complete only if both of these
+//! hold:
 //!
-//! - For every stripe row in the last scan, the slot's shard is on the slot's disk.
-//! - That scan started after every metadata group had committed the map's fences (the log entries
-//!   that record the map change in that group).
+//! - For every stripe row in the last scan, the slot's shard is on the slot's new disk.
+//! - That scan started after every metadata group had committed the map change to its own log (as a
+//!   *fence* entry).
 //!
-//! Rows added after the scan started were written with this map, so their shards are already on the
-//! slot's disk.
+//! Stripes committed after the scan started were written with this map, so their shards are already
+//! on the new disk.
 
 mod complete;
 
@@ -236,8 +237,8 @@ impl<'a> Round<'a> {
         !self.assignment(map).moving_slots().is_empty()
     }
 
-    /// Returns true if, according to the cached map, no shard that belongs on this node is stored
-    /// elsewhere.
+    /// Returns true if no shard whose home disk is on this node still needs to be fetched from a
+    /// placement override's disk. Uses the cached map.
     async fn has_no_overrides(&self) -> Result<bool, RoundError> {
         let map = self.worker.metadata.map();
         let assignment = self.assignment(&map);

@@ -1,9 +1,8 @@
 //! Fetches a stripe's shards from local and remote disks, for copying and reconstruction.
 //!
-//! Invariant: remote data is verified against the digest in the stripe's row before use. The
-//! exception is the input to a reconstruction, where only the result is verified ([`VerifyMode`]).
-//! Verifying the result detects a wrong byte in any of the ten inputs just as reliably, for a tenth
-//! of the work.
+//! Invariant: fetched data is verified against the digest in the stripe's row before it is stored.
+//! For a reconstruction, it is enough to verify the result instead of the inputs ([`VerifyMode`]):
+//! that detects a wrong byte in any of the ten inputs just as reliably, for a tenth of the work.
 
 use super::resources::{RepairPool, RepairResources};
 use crate::OpenDisks;
@@ -24,8 +23,8 @@ use tenfour_types::record::shard_digest;
 use tenfour_types::shard_service::{ShardRef, ShardTable, ToNode};
 use tenfour_types::{DiskId, Level, NodeId, Scaled, ShardIndex, StripeRow};
 
-/// Timeout for remote reconstruction; longer than for a fetch, since the helper may wait for an
-/// unresponsive node.
+/// Timeout for a reconstruction on another node. It is longer than a fetch's timeout, because that
+/// node may itself have to wait for an unresponsive one.
 const RECONSTRUCT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Reads shards from the disks that one version of the cluster map lists for them.
@@ -42,8 +41,8 @@ pub(super) struct FetchedShard {
     pub(super) index: ShardIndex,
     pub(super) memory: Buffer,
     pub(super) range: std::ops::Range<usize>,
-    /// The block checksums, as reported by the disk's node. They are known to match the payload
-    /// only if the shard was verified.
+    /// The shard's block checksums, as reported by the node that holds it. They are known to match
+    /// the payload only if the shard was fetched with `VerifyMode::EachShard`.
     pub(super) table: ShardTable,
 }
 
@@ -86,11 +85,13 @@ pub(super) fn reconstruct(
 }
 
 impl ShardSources {
-    /// Returns the reachable shards, except `lost_indices`, in order of preference: local and fast
-    /// ones first, disks that may hang last. Ties are rotated per stripe, to spread the reads. If
-    /// `first_parity` is set, the data shards come first, then the parity shards starting at that
-    /// parity index. Fails without reading anything if too few shards are reachable for a
-    /// reconstruction.
+    /// Returns the reachable shards, except `lost_indices`, in the order in which to use them as
+    /// inputs for a reconstruction. Fails without reading anything if there are too few.
+    ///
+    /// Shards on poisoned disks, which may hang, always come last. By default, local and fast disks
+    /// come first, and ties are rotated per stripe to spread the reads. If `first_parity` is set,
+    /// the data shards come first instead, followed by the parity shards starting at that parity
+    /// index.
     pub(super) async fn candidates(
         &self,
         row: &StripeRow,
@@ -136,8 +137,8 @@ impl ShardSources {
         Ok(ordered_candidates)
     }
 
-    /// Fetches candidates in order, skipping unreadable ones, until there are enough for a
-    /// reconstruction.
+    /// Fetches the shards in `candidates` in order, skipping unreadable ones, until there are
+    /// enough for a reconstruction.
     pub(super) async fn fetch_inputs(
         &self,
         row: &StripeRow,
@@ -294,8 +295,8 @@ impl ShardSources {
             if !skips_remote_verification {
                 return Err(FetchError::WrongShard);
             }
-            // Fetch again, this time with verification on the remote node, so that the node detects
-            // and repairs a damaged copy.
+            // Fetch again, this time asking the remote node to verify its copy, so that it detects
+            // and repairs any damage.
             (memory, skips_remote_verification) = (buffer, false);
         }
     }

@@ -1,11 +1,12 @@
-//! Restores fault tolerance when misplaced shards cannot return to their home disks because those
-//! disks are full. If one node holds too many shards of a stripe, some are moved to other nodes
-//! with free space. The least redundant stripes come first.
+//! Restores fault tolerance when misplaced shards (those stored outside their home disks) cannot
+//! return because the home disks are full. If one node holds too many shards of a stripe, some are
+//! moved to other nodes with free space. The least redundant stripes come first.
 //!
 //! As in all repair, the receiving node creates the copy, with no coordinator. Every node derives
 //! the moves from the stripe's row and the reported disk usage
-//! ([`ClusterMap::respread_misplaced`]). If two nodes derive different moves, both make a copy; the
-//! first commit wins, and the other copy is garbage.
+//! ([`ClusterMap::respread_misplaced`]). If two nodes each conclude that they should receive a
+//! shard, both make a copy. The first to commit the new location wins, and the other copy becomes
+//! garbage.
 //!
 //! Until the commit, no row references the new copy, so garbage collection could tombstone it. The
 //! node therefore pauses tombstoning ([`crate::store::DiskStore::pin`]), verifies the
@@ -33,8 +34,9 @@ use tenfour_types::{CommandId, ConfigVersion, DiskId, LeaseId, Scaled, StripeRow
 
 /// Maximum number of stripes spread per scan.
 const STRIPES_PER_SCAN_MAX: usize = 1024;
-/// A disk has space if its free bytes exceed `1 / FREE_SPACE_DIVISOR` of its capacity plus
-/// `FREE_SHARDS_MIN` shards. That margin is reserved for the shards whose home is this disk.
+/// A disk can accept spread shards if its free space exceeds `1 / FREE_SPACE_DIVISOR` of its
+/// capacity plus `FREE_SHARDS_MIN` shards of the maximum size. That margin is reserved for the
+/// shards whose home is this disk.
 const FREE_SPACE_DIVISOR: u64 = 16;
 const FREE_SHARDS_MIN: u64 = 4;
 
@@ -54,8 +56,8 @@ pub(super) fn full_disks(status: &ClusterStatus) -> BTreeSet<DiskId> {
         .collect()
 }
 
-/// Scans the stripes with misplaced shards once. Returns the number of shards that were moved to
-/// this node.
+/// Scans the stripes that have misplaced shards, and copies to this node the shards that should be
+/// spread to it. Returns the number of shards moved.
 pub(super) async fn spread_shards(worker: &Worker) -> Result<usize, RoundError> {
     if worker.metadata.level() < INDEX_COMMAND_COUNTS.level_of(&spread_command(Vec::new())) {
         return Ok(0);

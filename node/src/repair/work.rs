@@ -19,11 +19,11 @@ use tenfour_placement::ClusterMap;
 use tenfour_types::{CommandId, ConfigVersion, Epoch, LeaseId, MetaGroupId, Scaled, StripeId};
 use tokio::task::JoinSet;
 
-/// Number of overrides (row entries for shards that were not on their home disk) that are cleared
-/// in one metadata command.
+/// Number of placement overrides (a row's entries for shards stored outside their home disks) to
+/// collect before clearing them in one metadata command.
 const CLEAR_OVERRIDES_BATCH_SIZE: usize = 128;
-/// Maximum number of stripes that are remembered as handled by an earlier scan. Stripes beyond this
-/// limit are checked again by the final scan.
+/// Maximum number of stripes that a round remembers as already handled by the scan for their
+/// urgency rank. Stripes beyond this limit are checked again by the round's final scan.
 const HANDLED_STRIPES_MAX: usize = 1 << 20;
 /// Interval at which a scan checks whether an operator has changed the rebalance rate.
 const RATE_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
@@ -130,8 +130,9 @@ impl<'a> RoundScheduler<'a> {
         self.drain().await
     }
 
-    /// Returns whether the newest map assigns this node lost shards that this round does not cover.
-    /// Their repair must not wait for the end of the round, which may be hours away.
+    /// Returns whether the newest map assigns this node lost shards that this round does not cover,
+    /// and if so sets `is_superseded`. The round then restarts, so that those shards do not wait
+    /// for its end, which may be hours away.
     fn has_new_losses(&mut self, assignment: &RepairAssignment<'_>) -> bool {
         let map = self.worker.metadata.map();
         if map.epoch > self.checked_epoch {
@@ -141,7 +142,8 @@ impl<'a> RoundScheduler<'a> {
         self.is_superseded
     }
 
-    /// Periodically refreshes the rate limit for moving shards that are not lost.
+    /// Fetches the cluster-wide rebalance rate limit, at most once per `RATE_REFRESH_INTERVAL`.
+    /// Uses the node's configured rate if no operator has set one.
     async fn refresh_rebalance_rate(&mut self) {
         if self
             .rate_refreshed_at
@@ -199,8 +201,8 @@ impl<'a> RoundScheduler<'a> {
     }
 
     async fn finish_job(&mut self, job_result: Option<RepairJobResult>) -> Result<(), RoundError> {
-        // After a panic, it is unknown which slots are affected, so the round must report no slot
-        // as complete.
+        // `None` means that the job panicked. It is unknown which slots it left incomplete, so fail
+        // the round rather than report any slot as complete.
         let Some(RepairJobResult {
             row,
             repaired_shards,

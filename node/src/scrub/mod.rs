@@ -1,14 +1,14 @@
 //! Scrub: periodically reads and verifies every shard on this node's disks, to find damage before a
 //! stripe needs the shard.
 //!
-//! Each disk has its own scrubber. A cycle first compares the stripe table with the disk's index,
-//! to find missing shards. It then reads every indexed copy, to find damaged ones. Missing and
-//! damaged shards are recorded in the disk's store ([`DiskStore::damaged_keys`]), where repair
-//! picks them up.
+//! Each disk has its own scrubber. A cycle (one pass over the disk) first compares the stripe table
+//! with the disk's shard index, to find missing shards. It then reads every indexed copy, to find
+//! damaged ones. Missing and damaged shards are recorded in the disk's store
+//! ([`DiskStore::damaged_keys`]), where repair picks them up.
 //!
-//! A scheduled cycle is spread over most of [`ScrubConfig::cycle`]. A cycle that an operator
-//! requested runs as fast as [`ScrubConfig::bytes_per_second`] allows. While a disk serves
-//! requests, scrub takes at most a quarter of the disk's time.
+//! A scheduled cycle is paced to take most of [`ScrubConfig::cycle`]. A cycle that an operator
+//! requested runs as fast as [`ScrubConfig::bytes_per_second`] allows. While a disk is serving
+//! client requests, scrub uses at most a quarter of the disk's time.
 //!
 //! Scrub writes only a checkpoint, from which it resumes after a restart. Invariant: the checkpoint
 //! never advances past a bad shard that has not been repaired.
@@ -34,7 +34,8 @@ use tokio::sync::watch;
 
 /// A node's scrubbers. Dropping this value stops them.
 pub struct Scrub {
-    /// Dropped first, since the scrubbers wait on `latest_request_number`.
+    /// Declared first, so that the scrubbers are aborted before `latest_request_number`, which they
+    /// wait on, is dropped.
     _scrubbers: BackgroundTask,
     open_disks: watch::Receiver<OpenDisks>,
     counters: Arc<Counters>,
@@ -54,8 +55,8 @@ impl Scrub {
             counters: Arc::clone(&counters),
             latest_request_number: latest_request_number.subscribe(),
         };
-        // Register the disks now, so that no scrub request is reported as complete before their
-        // scrubbers have started.
+        // Add the open disks to `counters` now. Otherwise, until the scrubbers start, `progress`
+        // would see no disks and report any scrub request as complete.
         open_disks
             .borrow()
             .keys()
@@ -68,8 +69,8 @@ impl Scrub {
         }
     }
 
-    /// Sets the number of the latest scrub request from an operator. Each disk that has not seen
-    /// this number starts a cycle immediately.
+    /// Passes on an operator's scrub request. Requests are numbered in increasing order, and each
+    /// disk that has not yet seen `request_number` starts a cycle immediately.
     pub fn request_cycle(&self, request_number: u64) {
         self.latest_request_number
             .send_if_modified(|current_number| {

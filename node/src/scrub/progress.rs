@@ -52,8 +52,8 @@ impl Counters {
         }
     }
 
-    /// Sums the counters of all disks. A scrub request is complete once all disks in service have
-    /// completed it. The caller fills in the number of shards that await repair.
+    /// Sums the counters of all disks. An operator's scrub request counts as complete once every
+    /// disk in service has completed it. `pending_rebuilds` is left for the caller to fill in.
     pub(super) fn progress(
         &self,
         latest_request_number: u64,

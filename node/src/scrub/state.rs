@@ -1,7 +1,7 @@
-//! A disk's scrub state, which is checkpointed in its index.
+//! A disk's scrub state, which is checkpointed in the disk's shard index.
 //!
-//! Time is measured as the disk's uptime, so that wall-clock changes do not affect the schedule.
-//! Losing the checkpoint costs one extra pass over the disk.
+//! Time is measured as the disk's total uptime, accumulated across restarts, so that wall-clock
+//! changes do not affect the schedule. Losing the checkpoint costs one extra pass over the disk.
 
 use crate::store::ShardKey;
 use std::time::Duration;
@@ -27,7 +27,7 @@ pub(super) enum Phase {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct ScrubState {
     pub(super) phase: Phase,
-    /// The disk's current uptime.
+    /// The disk's total uptime so far, accumulated across restarts.
     pub(super) uptime_s: u64,
     /// When the current cycle started.
     pub(super) cycle_start_s: u64,
@@ -39,8 +39,8 @@ pub(super) struct ScrubState {
     pub(super) completed_request_number: u64,
     /// Bytes that the cycle has read.
     pub(super) bytes_read: u64,
-    /// The cycle reads only copies whose sequence number is below this limit, that is, copies that
-    /// existed when it started. Otherwise the cycle would never finish if writes outpace it.
+    /// The cycle reads only copies whose write sequence number is below this limit, that is, copies
+    /// that existed when the cycle started. Otherwise it would never finish if writes outpace it.
     pub(super) sequence_limit: u64,
 }
 

@@ -1,9 +1,11 @@
-//! The client listeners, which external clients connect to in order to receive direct reads.
+//! Listeners for direct reads, in which a node sends object data straight to an external client
+//! instead of through a gateway.
 //!
-//! Clients share no memory, listener or protection domain with the cluster's traffic. A client is
-//! admitted with a gateway's ticket, is granted no memory, and is disconnected if it sends
-//! anything. An `shm` client maps its connection's whole pool, so it gets a private pool, which
-//! only ever holds verified bytes that a gateway requested for that client.
+//! Clients share no memory, listener or RDMA protection domain with the cluster's internal traffic.
+//! A client needs a ticket issued by a gateway to connect. It gets no access to the node's memory,
+//! and is disconnected if it sends anything. An `shm` client, however, maps its connection's whole
+//! buffer pool, so it gets a private pool, which only ever holds verified bytes that a gateway
+//! requested for that client.
 
 use super::session::wait_for_stop;
 use crate::StartError;
@@ -26,17 +28,18 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-/// Maximum number of connections with one ticket: the current connection and its replacement.
+/// Maximum number of connections per gateway session: the current connection and its replacement.
 const CONNECTIONS_PER_SESSION_MAX: usize = 2;
 /// Maximum number of chunks that are held in memory for one client. This limits the memory that a
 /// stalled client withholds from the others.
 const CHUNKS_PER_CLIENT_MAX: usize = 4;
 const PRIVATE_POOL_BYTES: usize = CHUNKS_PER_CLIENT_MAX * SHARD_BYTES_MAX;
-/// A connection is closed after a whole interval of this length without a delivery.
+/// A connection is closed if no data was sent to its client during a whole interval of this length.
 const IDLE_INTERVAL: Duration = Duration::from_mins(2);
 /// Interval between checks of whether a disconnected client has released its private pool.
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a delivery waits for its connection to be registered.
+/// How long a request to send data to a client waits for that client's connection to appear in
+/// `sessions`.
 const REGISTRATION_WAIT: Duration = Duration::from_millis(250);
 
 /// A client connection with a valid ticket.
@@ -44,9 +47,9 @@ pub(super) struct Client {
     pub(super) connection: Connection,
     /// One permit for each chunk that may be held in memory for this client.
     pub(super) chunk_permits: Semaphore,
-    /// The connection id in the client's `Admission`.
+    /// The random connection id that the client was sent in its `Admission`.
     id: u64,
-    /// Whether there was a delivery in the current `IDLE_INTERVAL`.
+    /// Whether data was sent to this client in the current `IDLE_INTERVAL`.
     was_used: AtomicBool,
 }
 
@@ -54,7 +57,7 @@ pub(super) struct Client {
 pub(super) struct Clients {
     /// The endpoints and transports that the node reports to gateways.
     pub(super) access: ClientAccess,
-    /// Set if the node serves dynamically connected (DC) targets.
+    /// Set if the node serves direct reads over the RDMA dynamically connected (DC) transport.
     pub(super) dc_domain: Option<ForeignDomain>,
     /// Set if the node has client listeners.
     listener_domain: Option<Domain>,
@@ -81,8 +84,8 @@ impl Clients {
         };
         let domain_config = |providers, pool_bytes| DomainConfig {
             tunables: config.tunables.clone(),
-            // Only unencrypted sessions read directly. The cluster's `wire_encryption` does not
-            // apply to clients.
+            // Gateways offer direct reads only to unencrypted client sessions, so the cluster's
+            // `wire_encryption` setting does not apply here.
             encryption: WireEncryption::Never,
             ..DomainConfig::with_providers(
                 providers,
@@ -126,9 +129,10 @@ impl Clients {
         self.listener_domain.as_ref().map(Domain::pool)
     }
 
-    /// Looks up a client's connection for a delivery, and marks the connection as recently used.
-    /// Waits briefly for an unknown connection: the client learns the id during the handshake, so
-    /// the first delivery can arrive before this node has registered the connection.
+    /// Looks up the connection on which to send data to a client, and marks it as recently used. If
+    /// the connection is unknown, waits briefly for it: the client learns the connection id during
+    /// the handshake, so the gateway's first request can arrive before this node has added the
+    /// connection to `sessions`.
     pub(super) async fn find(&self, session: u64, connection_id: u64) -> Option<Arc<Client>> {
         let registration = async {
             loop {
@@ -206,7 +210,8 @@ impl Clients {
         }
     }
 
-    /// Accepts a connection, and keeps it available for deliveries until it ends or is idle.
+    /// Accepts a connection, and keeps it in `sessions` until it closes, is idle, or the client
+    /// sends anything.
     async fn hold_connection(&self, incoming: IncomingConnection, domain: &Domain, session: u64) {
         let admission = Admission {
             node: self.node,
@@ -255,8 +260,8 @@ impl Clients {
     }
 }
 
-/// Opens the RDMA device for writes to DC targets. Uses the device of the first `verbs` listener,
-/// if there is one.
+/// Opens the RDMA device for direct reads over the dynamically connected (DC) transport, unless
+/// they are disabled. Uses the device of the first `verbs` listener, if there is one.
 fn open_dc_domain(
     config: &NodeConfig,
     endpoints: &[Endpoint],

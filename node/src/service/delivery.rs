@@ -1,4 +1,5 @@
-//! Executes a gateway's requests to deliver chunks to clients (`tenfour_types::direct`).
+//! Serves direct reads (`tenfour_types::direct`). In a *delivery*, a gateway asks this node to
+//! write a chunk (a byte range of one shard) straight into a client's memory.
 //!
 //! Invariant: a client receives exactly the requested bytes, and only after the blocks that hold
 //! them have been verified against the digest in the request.
@@ -28,11 +29,11 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 /// Maximum number of deliveries in progress for one gateway. Further deliveries are rejected.
 const DELIVERIES_MAX: usize = 1024;
-/// How long a delivery waits for memory. After that long, the gateway will have sent the chunk to
-/// the client itself.
+/// How long a delivery waits for memory. Waiting longer is pointless, because by then the gateway
+/// has sent the chunk to the client itself.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The digest of a delivered chunk.
+/// The digest of the delivered chunk, or why the delivery failed.
 type DeliveryResult = Result<[u8; 32], DeliveryError>;
 
 /// A chunk that has been read and verified.
@@ -54,8 +55,9 @@ pub(super) struct Deliveries {
     node_state: Arc<NodeState>,
     gateway: Connection,
     permits: Arc<Semaphore>,
-    /// The deliveries to DC targets that are ready, by request id. Each waits for the id of its
-    /// `StartWrite` request.
+    /// Deliveries over the dynamically connected (DC) transport whose chunks have been read and
+    /// that await the gateway's `StartWrite`. The key is the id of the `Deliver` request; the
+    /// channel receives the id of the `StartWrite` request.
     ready_deliveries: Mutex<HashMap<u32, oneshot::Sender<u32>>>,
 }
 
@@ -94,7 +96,8 @@ impl Deliveries {
         });
     }
 
-    /// Tells the ready delivery with the id `prepared_request` to write its chunk.
+    /// Handles `StartWrite`: tells the delivery that was requested with the id `prepared_request`
+    /// to write its chunk. Responds with `Expired` if that delivery is no longer waiting.
     pub(super) async fn start_write(&self, request: u32, prepared_request: u32) {
         let sender = self.ready_deliveries.lock().remove(&prepared_request);
         if sender.is_none_or(|sender| sender.send(request).is_err()) {
@@ -140,8 +143,9 @@ impl Deliveries {
         Ok(chunk.digest)
     }
 
-    /// Reports that the chunk is ready, and writes it if the gateway confirms within `READY_LEASE`.
-    /// The gateway relies on this lease to know when an unresponsive node can no longer write.
+    /// Reads the chunk, reports it as ready, and writes it to the client if the gateway sends
+    /// `StartWrite` within `READY_LEASE`. That time limit tells the gateway when an unresponsive
+    /// node can no longer start writing to the client's memory.
     async fn write_to_dc_target(&self, request: u32, delivery: &Delivery, memory: DcMemory) {
         let (queue_pair, chunk) = match self.prepare_dc_write(delivery, memory).await {
             Ok(prepared) => prepared,
@@ -156,8 +160,8 @@ impl Deliveries {
         let Ok(Ok(write_request)) = confirmation else {
             return;
         };
-        // Check the lease again: after a process pause, `timeout_at` can return the confirmation
-        // even though the deadline has passed.
+        // Check the deadline again: after a process pause, `timeout_at` can return `Ok` even though
+        // the deadline has passed.
         if Instant::now() >= lease_end {
             return self
                 .respond(write_request, Err(DeliveryError::Expired))
@@ -214,8 +218,9 @@ impl Deliveries {
         ))
     }
 
-    /// Reads the chunk's blocks into `pool` and verifies them. If there is a `private_pool`, copies
-    /// the chunk there: the blocks may also hold bytes that the client must not see.
+    /// Reads the checksum blocks that cover the chunk into `pool`, and verifies them. If there is a
+    /// `private_pool`, which the client can map, copies only the chunk into it: the blocks may also
+    /// hold bytes that the client must not see.
     async fn read_chunk(
         &self,
         delivery: &Delivery,
@@ -249,8 +254,8 @@ impl Deliveries {
         };
         let (sender, receiver) = oneshot::channel();
         let copy_pool = private_pool.cloned();
-        // Hash and copy on the disk's reader thread: the bytes are in its CPU's cache, and each
-        // disk has its own reader thread, whereas all connections share one thread.
+        // Hash and copy on the disk's reader thread. The bytes are still in that CPU's cache, and
+        // each disk has its own reader thread, whereas all connections share one thread.
         let on_done = move |result: Result<FetchedBlocks<Buffer>, (Buffer, ShardError)>| {
             let result = result.map_err(|(_, error)| error).and_then(|blocks| {
                 let mut chunk =
@@ -287,7 +292,8 @@ async fn acquire_with_timeout<T, E>(
         .ok_or(ShardError::Overloaded)
 }
 
-/// Cuts the payload's `range` out of the blocks that cover it.
+/// Extracts the bytes at `range` of the shard's payload from the blocks that cover them, and
+/// computes their digest. Copies them into `private_buffer`, if there is one.
 fn extract_chunk(
     blocks: FetchedBlocks<Buffer>,
     range: Range<usize>,

@@ -1,19 +1,20 @@
 //! Rejects requests that were made with an outdated cluster map.
 //!
-//! The check is not needed to protect data: shards are found by name and digest, and the metadata
-//! groups correct commits made with an old map. It only saves work, since repair would have to move
-//! a shard that was stored on a slot's former disk.
+//! The check is not needed to protect data: shards are looked up by id and digest, and a metadata
+//! group records the actual disks of a stripe that was written with an old map. The check only
+//! saves work, since repair would have to move a shard that was stored on the former disk of a
+//! placement group slot.
 //!
 //! Few requests are therefore rejected. Most map changes cause no rejections at all: for example a
 //! node going down or returning, a completed slot move, or moves of other nodes' slots.
 //!
-//! - A *store* is rejected if its disk has lost a slot or stopped accepting shards since the
-//!   sender's epoch.
+//! - A *store* is rejected if, since the sender's epoch, a slot was moved off its disk or the disk
+//!   stopped accepting shards.
 //! - A *fetch* of an existing shard is never rejected.
-//! - A *fetch* of an absent shard gets an error that distinguishes a missing shard from a moved
-//!   slot.
-//! - A request for an unknown (replaced) disk is rejected if the sender's map is older than this
-//!   node's.
+//! - A *fetch* of an absent shard fails with `StaleEpoch` if a store would be rejected, and with
+//!   `NotFound` otherwise.
+//! - A request for an unknown (replaced) disk fails with `StaleEpoch` if the sender's map is older
+//!   than this node's.
 //!
 //! Invariant: a sender whose map is as new as this node's is never rejected as stale, so one map
 //! refresh and retry suffices.
@@ -38,7 +39,8 @@ pub(crate) struct EpochCheck {
 #[derive(Default)]
 struct LatestMap {
     map: Arc<ClusterMap>,
-    /// The epoch in which each disk last lost a slot, or stopped accepting new shards.
+    /// For each local disk, the latest epoch in which a placement group slot was moved off it, or
+    /// in which it stopped accepting new shards.
     slot_loss_epochs: HashMap<DiskId, Epoch>,
 }
 
@@ -106,9 +108,9 @@ impl EpochCheck {
         latest_map.map = Arc::clone(map);
     }
 
-    /// Returns the local disks that lost a slot, or stopped accepting new shards, between two maps.
-    /// After a restart there is no old map. A disk then counts as having lost a slot if the slot is
-    /// still moving away from it.
+    /// Returns the local disks that had a placement group slot moved off them, or stopped accepting
+    /// new shards, between two maps. After a restart, `old_map` is empty, so this returns the disks
+    /// that some slot is still moving away from.
     fn disks_losing_slots(&self, old_map: &ClusterMap, new_map: &ClusterMap) -> Vec<DiskId> {
         let is_local = |disk: &DiskId| new_map.node_of(*disk) == Some(self.node);
         let mut disks: Vec<DiskId> = match old_map.epoch {
@@ -222,8 +224,8 @@ mod tests {
             Ok(()),
             "failures of other nodes and disks do not make a sender stale"
         );
-        // Doubling the cluster takes slots from every node; a single new node might take only the
-        // poisoned disk's slots.
+        // Double the cluster, so that slots move off every node. A single new node might take only
+        // the poisoned disk's slots.
         advance_epoch(&epoch_check, &mut map, |map| {
             (15..=28).for_each(|id| add_node(map, id));
             map.groups = rebalance(&map.groups, map);

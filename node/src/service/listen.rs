@@ -1,5 +1,5 @@
-//! Accepts connections. A peer is admitted if it proves that it has the cluster key, its `Hello`
-//! names this cluster and node, and staging memory is available.
+//! Accepts connections to the shard service. A peer is admitted if it proves that it has the
+//! cluster key, its `Hello` names this cluster and node, and this node has staging memory for it.
 
 use super::NodeState;
 use super::clients::Clients;
@@ -18,8 +18,8 @@ use tenfour_types::{Epoch, Remote, Wire};
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 
-/// Maximum number of connections per endpoint. It must allow for all gateways and, during a large
-/// repair, most other nodes.
+/// Maximum number of connections per endpoint. It must be high enough for all gateways plus, during
+/// a large repair, most other nodes.
 const CONNECTIONS_MAX: usize = 2048;
 
 /// Validates the configuration.
@@ -70,7 +70,8 @@ pub(crate) fn validate_config(config: &NodeConfig) -> Result<(), StartError> {
     Ok(())
 }
 
-/// Returns the maximum size of the first message to a peer with this many slots.
+/// Returns the maximum size of the `Slots` message, which tells a newly connected peer the
+/// addresses of its `slot_count` staging slots.
 fn slots_message_bytes(slot_count: u16) -> usize {
     let largest_remote = Remote {
         address: u64::MAX,
@@ -85,7 +86,7 @@ fn slots_message_bytes(slot_count: u16) -> usize {
     .len()
 }
 
-/// The listeners and their sessions.
+/// The shard service's and the direct-read listeners, and the tasks that serve their connections.
 pub(crate) struct Listeners {
     pub(crate) endpoints: Vec<Endpoint>,
     tasks: Vec<JoinHandle<()>>,
@@ -301,7 +302,8 @@ mod tests {
                 timeout: Duration::from_secs(30),
             };
             let connection = client.connect(&endpoint, options).await.unwrap();
-            // A node that did not wait for memory would have responded by now.
+            // Give a node that wrongly does not wait for memory the time to send an empty list of
+            // slots.
             tokio::time::sleep(Duration::from_millis(100)).await;
             drop(leased_buffers);
             let received = connection.recv().await;

@@ -1,7 +1,8 @@
 //! The shard service, which gateways and repairing nodes use (`tenfour_types::shard_service`).
 //!
-//! Each connection has one task. The disk threads send their results to that task's queue. Staging
-//! memory is divided among peers as they connect.
+//! Each connection is served by one task, and the disk threads send their results to that task's
+//! queue. Peers write shards into *staging slots*: buffers of registered memory that are divided
+//! among peers as they connect.
 //!
 //! Invariant: whatever a peer sends, and however it fails, its staging slots return to the pool and
 //! other peers are unaffected.
@@ -44,9 +45,9 @@ pub(crate) struct NodeState {
     pub(crate) epoch_check: EpochCheck,
     /// Reconstructs shards for other nodes, while repair is running.
     reconstructor: RwLock<Weak<ReconstructionHelper>>,
-    /// The topology that the metadata service reported last.
+    /// The addresses of all nodes and metadata replicas, as last reported by the metadata service.
     topology: RwLock<Option<Arc<Topology>>>,
-    /// Set before the shard service accepts connections.
+    /// The state for direct reads to clients. Set before the shard service accepts connections.
     clients: OnceLock<Arc<Clients>>,
     cluster: ClusterId,
     node: NodeId,

@@ -41,7 +41,8 @@ pub(super) enum StorageResponse {
     JobDropped,
 }
 
-/// Fetched bytes for a peer, and the `Fetched` message that follows them.
+/// A pending RDMA WRITE of fetched shard data to a peer, and the `Fetched` message to send after
+/// it.
 #[derive(Clone)]
 pub(super) struct ShardWrite {
     source: Frozen,
@@ -88,8 +89,8 @@ impl PendingResponse {
         Self(Some(response_tx.clone()))
     }
 
-    /// Ends a job that needs no response, because the storage thread has already responded to the
-    /// peer.
+    /// Consumes the guard without notifying the session, for when the storage thread has already
+    /// responded to the peer itself.
     pub(super) fn dismiss(mut self) {
         self.0 = None;
     }
@@ -118,8 +119,8 @@ pub(super) struct FetchRequest {
     pub(super) offset: u32,
     pub(super) bytes: u32,
     pub(super) destination: Remote,
-    /// The epoch of the sender's map, if it sent one.
+    /// The epoch of the requesting peer's cluster map, if the request includes one.
     pub(super) epoch: Option<Epoch>,
-    /// Whether the sender verifies the blocks, so that the node need not.
+    /// Whether the requesting peer verifies the block checksums itself, so that this node need not.
     pub(super) skip_verification: bool,
 }

@@ -1,12 +1,16 @@
-//! One peer connection, from granting its slots until it closes.
+//! Serves one peer connection, from granting the peer its staging slots until the connection
+//! closes.
 //!
-//! A single task owns all state. It handles peer messages and storage responses in sequence, and
-//! never waits for a disk. When possible, the disks' reader threads send fetched shards to the peer
-//! directly. Each staging slot cycles through these states: granted → written by the peer → sealed
-//! (the peer can no longer change it) → verified → passed in place to the disk's thread →
-//! acknowledged together with its next grant. No data is copied.
+//! A single task owns all of the session's state. It handles peer messages and storage responses in
+//! sequence, and never waits for a disk. When possible, the disks' reader threads send fetched
+//! shards to the peer directly.
 //!
-//! Invariant: a successful `Stored` is sent only with the [`Durable`] from the disk's group commit.
+//! Each staging slot cycles through these states: granted → written by the peer → sealed (the peer
+//! can no longer change it) → verified → passed to the disk's thread → granted again, in the
+//! message that acknowledges the write. No data is copied.
+//!
+//! Invariant: a successful `Stored` response is sent only after the disk's group commit has
+//! produced a [`Durable`] token.
 
 mod compute;
 mod fetch_many;
@@ -51,8 +55,9 @@ const DEFERRED_COMPLETIONS_MAX: usize = 16;
 /// fetch's buffer allocated.
 const DEFERRED_FETCH_BYTES_MAX: usize = 64 << 10;
 
-/// Largest fetch that a reader thread sends itself over `tcp`. Sending over `tcp` copies and
-/// encrypts the data, which would delay the thread's other reads.
+/// Largest fetch whose result a disk's reader thread sends itself over `tcp`. Larger ones are left
+/// to the session's task, because sending over `tcp` copies and encrypts the data, which would
+/// delay the thread's other reads.
 const READER_THREAD_TCP_BYTES_MAX: u32 = 64 << 10;
 
 struct PendingVerify {
@@ -70,11 +75,12 @@ pub(super) struct Session {
     slots: Vec<Option<Grant<Open>>>,
     response_tx: mpsc::UnboundedSender<StorageResponse>,
     response_rx: mpsc::UnboundedReceiver<StorageResponse>,
-    /// Fetches that are waiting for memory, in arrival order. `pending_lease` is the memory request
-    /// of the first one.
+    /// Fetches that are waiting for a buffer, in arrival order. `pending_lease` is the buffer
+    /// allocation for the first of them.
     waiting_fetches: VecDeque<FetchRequest>,
     pending_lease: Option<LeaseFuture>,
-    /// Shared with the reader threads, which complete most fetches themselves.
+    /// Number of fetches that have a buffer and are not finished. Shared with the reader threads,
+    /// which complete most fetches themselves.
     fetches_in_flight: Arc<AtomicUsize>,
     listings_in_flight: usize,
     pending_verify_requests: HashMap<u32, PendingVerify>,
@@ -107,8 +113,8 @@ impl Session {
         reservation: SlotReservation,
         is_background: bool,
     ) -> Self {
-        // The channel is unbounded, but cannot grow without limit: each entry belongs to a slot, a
-        // fetch or a shard being verified, and their numbers are all limited.
+        // The channel is unbounded, but cannot grow without limit: each entry belongs to a staging
+        // slot, a fetch, a listing or a shard being verified, and their numbers are all limited.
         let (response_tx, response_rx) = mpsc::unbounded_channel();
         Self {
             deliveries: Deliveries::new(node_state.clone(), connection.clone()),
@@ -183,7 +189,7 @@ impl Session {
         }
     }
 
-    /// Grants the peer its slots and sends it their addresses.
+    /// Grants the peer write access to its staging slots, and sends it their addresses.
     async fn grant_slots(&mut self, slot_buffers: Vec<Buffer>) -> Result<(), SessionError> {
         for buffer in slot_buffers {
             let grant = self.grant_slot(buffer)?;
@@ -198,8 +204,8 @@ impl Session {
     }
 
     fn grant_slot(&self, mut buffer: Buffer) -> Result<Grant<Open>, SessionError> {
-        // Clear the header, so that a stale record is not mistaken for one that the peer claims to
-        // have written.
+        // Clear the record header. Otherwise, if the peer signalled a write without making one, the
+        // slot's previous record would be stored again.
         if let Some(header) = buffer.get_mut(..TABLE_OFFSET) {
             header.fill(0);
         }
@@ -209,8 +215,8 @@ impl Session {
         Ok(result.map_err(|rejection| rejection.error)?)
     }
 
-    /// Handles a record written to a slot: revokes the grant, verifies the record and passes it to
-    /// the disk.
+    /// Handles a shard record that the peer has written into a staging slot; `immediate` is the
+    /// slot's number. Revokes the grant, verifies the record and passes it to the disk.
     async fn on_record(&mut self, immediate: u32, written_bytes: u32) -> Result<(), SessionError> {
         let slot_index = u16::try_from(immediate)
             .map_err(|_| SessionError::Protocol("the staging slot number is out of range"))?;
@@ -301,7 +307,7 @@ impl Session {
         PendingResponse::new(&self.response_tx)
     }
 
-    /// Responds to a shard write. The response includes the slot's next grant.
+    /// Responds to a shard write, and grants the peer the staging slot again in the same message.
     async fn on_stored(
         &mut self,
         slot_index: u16,
@@ -490,7 +496,8 @@ impl Session {
         Ok(())
     }
 
-    /// Requests memory for the first waiting fetch.
+    /// Starts allocating a buffer for the first waiting fetch, unless an allocation is already
+    /// pending.
     fn request_memory(&mut self) {
         if let (None, Some(first_fetch)) = (&self.pending_lease, self.waiting_fetches.front()) {
             self.deferred_completions.clear();
@@ -535,8 +542,8 @@ impl Session {
             let result = result
                 .map_err(|(_, error)| error)
                 .and_then(|fetched| ShardWrite::new(fetch.request_id, fetch.destination, fetched));
-            // Posting from the reader thread avoids waking the session's task. That task takes over
-            // if the send queue is full or the connection has failed.
+            // Sending from the reader thread avoids waking the session's task. If the send queue is
+            // full or the connection has failed, pass the result to that task instead.
             if can_reader_thread_post
                 && let Ok(write) = &result
                 && let Some(Ok(_)) = write.clone().post(&connection).now_or_never()

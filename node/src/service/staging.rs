@@ -11,8 +11,9 @@ use tenfour_types::record::RECORD_BYTES_MAX;
 /// each sized for the largest shard.
 pub const STAGING_BYTES_MIN: usize = 4 * (RECORD_BYTES_MAX + fetch_buffer_bytes(SHARD_BYTES_MAX));
 
-/// The registered memory and its number of free staging slots. Once only a quarter of the slots is
-/// free, each new peer gets a single slot, so that peers that connect late are still served.
+/// The registered memory, and how many of its staging slots are unreserved. Once only a quarter of
+/// the slots remain, each new peer gets a single slot, so that peers that connect late are still
+/// served.
 #[derive(Clone)]
 pub(super) struct StagingMemory {
     pub(super) domain: Domain,
@@ -60,8 +61,9 @@ pub(super) struct SlotReservation {
 }
 
 impl SlotReservation {
-    /// Leases as many slot buffers as are available now. Waits for the first buffer, because a peer
-    /// gets no further buffers during its connection and cannot store anything without one.
+    /// Allocates the buffers for the reserved slots: waits for the first, and takes as many of the
+    /// others as are free now. Waiting for one is necessary because a peer gets no further buffers
+    /// during its connection, and cannot store anything without one.
     pub(super) async fn lease_buffers(&self, pool: &Pool) -> Result<Vec<Buffer>, LeaseError> {
         let mut buffers = Vec::with_capacity(self.slot_count);
         if self.slot_count > 0 {

@@ -1,8 +1,7 @@
 //! Async wrappers around `DiskStore`, both for jobs that run on its storage threads and for
 //! blocking access to its index and directory.
 //!
-//! Invariant: if a job gets no response because its storage thread has exited, the job was not
-//! executed.
+//! Invariant: if a storage thread exits without responding to a job, that job was not executed.
 
 use super::appender::commit::{Durable, StoreOutcome};
 use super::reader::{FetchRange, FetchedBlocks};

@@ -1,16 +1,16 @@
 //! The compactor thread: empties segments with little live data, so that they can be reused.
 //!
-//! The `space` module selects segments to empty (victims) only if fewer segments will be in use
-//! afterwards, so compaction terminates. Live records are read, verified and appended again (see
-//! `moves`). Tombstones that are still needed are appended again too, and the rest are dropped. I/O
-//! is rate-limited unless the disk is nearly full.
+//! The `space` module selects segments to empty (*victims*) only if fewer segments will be in use
+//! afterwards, so compaction terminates. A victim's live records are read, verified and appended to
+//! the log again (see `moves`). So are its tombstones whose deleted copies are still on the disk;
+//! the other tombstones are dropped. I/O is rate-limited unless the disk is nearly full.
 //!
-//! While the index is incomplete, the live records cannot be identified, so the thread scans
-//! segments into the index instead (see `backfill`).
+//! While the shard index is being rebuilt, the live records cannot be identified, so the thread
+//! scans segments into the index instead (see `backfill`).
 //!
 //! Invariant: if a segment could not be emptied, its compaction is not retried until it has fewer
-//! live records, or until half of the disk's segments have been reused. In the second case, about
-//! half of the segment's tombstones have become obsolete.
+//! live records, or until half of the disk's segments have been reused. By then, about half of the
+//! segment's tombstones are obsolete, because the copies that they delete have been overwritten.
 
 mod backfill;
 
@@ -39,14 +39,15 @@ pub(super) struct Compactor<D: Disk, M> {
     shared: Arc<Shared<D>>,
     engine: D::Engine,
     queue: Arc<Queue<AppendJob<M>>>,
-    /// Compaction attempts that did not empty their segment, by segment generation.
+    /// Compaction attempts that did not empty their segment, keyed by the segment's
+    /// `generation_id`.
     incomplete_attempts: HashMap<u64, IncompleteAttempt>,
-    /// Unwritten tombstones for the old copies of records that were moved before an error. Without
-    /// these tombstones, an index rebuild would resurrect the old copies once the new ones are
-    /// deleted. Tombstones stored in the victim segment are not included, since the next scan finds
-    /// them again.
+    /// Tombstones that an error kept from being written, for the old copies of records that were
+    /// already moved. Without them, deleting a new copy and then rebuilding the index would
+    /// resurrect the old one. Tombstones stored in the segment being compacted are not included,
+    /// since its next scan finds them again.
     pending_tombstones: Vec<Tombstone>,
-    /// When dead segments (those without live data) started waiting for the checkpoint that frees
+    /// Since when some segments without live data have been waiting for the checkpoint that frees
     /// them.
     awaits_checkpoint_since: Option<Instant>,
 }
@@ -54,8 +55,8 @@ pub(super) struct Compactor<D: Disk, M> {
 struct IncompleteAttempt {
     /// Number of live records that remained.
     live_records: u64,
-    /// Compaction is retried once the order (log position) of the next new segment exceeds this
-    /// value, even if `live_records` has not decreased.
+    /// Segments are numbered in the order in which they are started. Compaction is retried once the
+    /// next such number exceeds this value, even if `live_records` has not decreased.
     retry_after_order: u64,
 }
 
@@ -163,7 +164,8 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             mut tombstones,
         } = self.scan_segment(header)?;
         let usable_bytes = self.shared.space.segment_bytes - FIRST_RECORD_OFFSET;
-        // If the tombstones alone would fill half a segment, wait until some become obsolete.
+        // If the needed tombstones alone would fill more than half a segment, skip compaction until
+        // some become obsolete.
         if tombstones.len().div_ceil(TOMBSTONES_MAX) * BLOCK_BYTES <= usable_bytes as usize / 2 {
             let victim_tombstone_ids: HashSet<(u64, u64)> =
                 tombstones.iter().map(tombstone_id).collect();
@@ -241,8 +243,8 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         Ok(())
     }
 
-    /// Clears the segment's tombstone references, now that its tombstones have been rewritten
-    /// elsewhere.
+    /// Forgets which segment generations this segment's tombstones refer to, now that the
+    /// tombstones have been rewritten elsewhere. This allows the segment to be reused.
     fn clear_tombstone_refs(&self, header: &SegmentHeader) {
         let mut state = self.shared.space.lock();
         state.clear_tombstone_refs(header);

@@ -74,10 +74,11 @@ impl OpenError {
         matches!(self, Self::Disk(error) if error.kind() == ErrorKind::ReadOnlyFilesystem)
     }
 
-    /// Returns whether a known disk's data is missing or damaged, so that its shards must be
-    /// rebuilt elsewhere. Problems that an operator can fix, such as a directory of another disk or
-    /// cluster, are not losses. A read-only file system does count as a loss (as it does on a
-    /// running disk), because it usually results from disk errors.
+    /// Returns whether the error means that a known disk's data is missing or damaged, so that its
+    /// shards must be rebuilt elsewhere. Problems that an operator can fix, such as a directory
+    /// that holds another disk or belongs to another cluster, are not losses. A read-only file
+    /// system is a loss, as it is for a disk in service, because it usually results from disk
+    /// errors.
     pub fn is_data_loss(&self) -> bool {
         match self {
             Self::Missing | Self::SuperblockDamaged => true,

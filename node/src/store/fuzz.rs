@@ -1,10 +1,10 @@
-//! Fuzz targets that feed arbitrary bytes to the decoders for on-disk data and staging slots. The
-//! unit tests replay `fuzz/corpus` through them.
+//! Fuzz targets for the decoders of on-disk data and of the records that peers write into staging
+//! slots. The unit tests run them on the inputs in `fuzz/corpus`.
 //!
 //! Each function accepts any input, panics if an invariant is violated, and returns whether the
 //! input decoded. Where a checksum would reject nearly all inputs, each input is also tried with
-//! corrected checksums. Random corruption does not produce bad data with a valid checksum, but a
-//! bug in tenfour can.
+//! corrected checksums. That case matters because a bug in tenfour, unlike random corruption, can
+//! write bad data with a valid checksum.
 
 use super::index::{Checkpoint, IndexRow, SegmentSummary};
 use super::record::{TOMBSTONES_MAX, VerifiedRecord, decode_tombstones, encode_tombstones};
@@ -17,14 +17,16 @@ use tenfour_erasure::crc64;
 use tenfour_types::limits::CRC_BLOCK_BYTES;
 use tenfour_types::record::{STAMP_BYTES, ShardHeader, TABLE_OFFSET, header_bytes, shard_digest};
 
-/// The scanned segment's generation, which record stamps must match.
+/// The generation id of the segment that `scan` builds. The scanner accepts only records whose
+/// stamps carry this id.
 const SEGMENT_GENERATION: u64 = 0x1122_3344_5566_7788;
 /// Input bytes per block of a scanned segment. The rest of each block is zero, so that one input
 /// covers many blocks.
 const INPUT_BYTES_PER_BLOCK: usize = 192;
 const BLOCKS_MAX: usize = 64;
 
-/// Fuzzes one copy of a superblock, unchanged and with a corrected checksum.
+/// Fuzzes the decoder of a single superblock copy, with the input unchanged and with a corrected
+/// checksum.
 pub fn superblock(bytes: &[u8]) -> bool {
     let round_trips = |bytes: &[u8]| {
         Superblock::from_bytes(bytes)
@@ -41,7 +43,7 @@ pub fn superblock(bytes: &[u8]) -> bool {
     round_trips(&with_valid_block_crcs(bytes, &[0])) | round_trips(bytes)
 }
 
-/// Fuzzes one copy of a segment header, and segment file names.
+/// Fuzzes the decoder of a single segment header copy, and the parser of segment file names.
 pub fn segment(bytes: &[u8]) -> bool {
     let round_trips = |bytes: &[u8]| {
         SegmentHeader::from_bytes(bytes).is_some_and(|decoded| {
@@ -249,15 +251,16 @@ fn with_valid_block_crcs(bytes: &[u8], block_offsets: &[usize]) -> Vec<u8> {
     corrected_bytes
 }
 
-/// The source from which a record's digest is recomputed.
+/// What `with_valid_checksums` recomputes a record's digest from: its existing table of block
+/// checksums, or its payload.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum DigestSource {
     Table,
     Payload,
 }
 
-/// Corrects the checksums of a record's stamp, header, digest and tombstones. With
-/// [`DigestSource::Payload`], also recomputes its block table.
+/// Returns a copy of a record with valid checksums for its stamp, header and tombstones, and a
+/// valid digest. With [`DigestSource::Payload`], also recomputes its table of block checksums.
 fn with_valid_checksums(bytes: &[u8], digest_source: DigestSource) -> Vec<u8> {
     let mut record = with_valid_block_crcs(bytes, &[0, STAMP_BYTES]);
     if record.get(64..72) == Some(b"10-4gone") {

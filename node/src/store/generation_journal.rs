@@ -1,18 +1,19 @@
-//! A journal of recently started segment generations. Startup reads only these segments' headers,
-//! and takes the other segments' headers from the last checkpoint.
+//! A journal of the most recently started segment generations. Segment files are recycled, and each
+//! use of a file is a *generation*, with a sequence number called its *order*. Startup reads only
+//! the headers of segments whose generation started since the last checkpoint, and takes the other
+//! headers from that checkpoint.
 //!
 //! ```text
 //!     0  a ring of 1024 segment headers, 64 bytes each: order N is at position N % 1024; unused entries are zero
 //! 65536  a second copy
 //! ```
 //!
-//! Each generation (one use of a recycled segment file) is recorded here durably before its segment
-//! header is written.
+//! Each generation is recorded here durably before its segment header is written.
 //!
-//! Invariant: while the file exists, every new generation is recorded in it, and a recreated file
-//! starts with the newest generation. So if the journal contains a checkpoint's last generation,
-//! and the later orders (generation sequence numbers) are consecutive, it lists all generations
-//! started since that checkpoint.
+//! Invariant: while the journal file exists, every new generation is recorded in it, and a
+//! recreated file starts with the newest generation. So if the journal contains a checkpoint's last
+//! generation, and the orders after it are consecutive, it lists all generations started since that
+//! checkpoint.
 
 use super::errors::is_out_of_descriptors;
 use super::segment::SegmentHeader;
@@ -46,8 +47,8 @@ impl<F> GenerationJournal<F> {
         }
     }
 
-    /// Opens the journal for writing. If the journal is missing or lacks `newest_header`, it is
-    /// recreated. If recreating fails, the file is removed.
+    /// Opens the journal for writing. If it is missing or does not contain `newest_header`, creates
+    /// a new one. If that fails, removes the partial file, so that startup cannot rely on it.
     pub(super) fn open<D: Disk<File = F>>(
         disk: &D,
         engine: &mut D::Engine,
@@ -112,8 +113,9 @@ impl<F> GenerationJournal<F> {
         engine.flush(&self.file)
     }
 
-    /// Returns the numbers of the segments that may have started a generation of order `order - 1`
-    /// or later. Returns `None` if the journal does not cover all of those generations.
+    /// Returns the numbers of the segments in which a generation of order `order - 1` or later may
+    /// have started. Here `order - 1` is the last generation known to a checkpoint. Returns `None`
+    /// if the journal does not cover all of those generations.
     pub(super) fn segments_since(&self, order: u64) -> Option<BTreeSet<u32>> {
         let newest_order = self
             .ring

@@ -1,8 +1,9 @@
-//! The parts of a disk's store that scrub and repair use: missing shards, copies that must be
-//! rebuilt, and small values that the scrubber keeps across restarts.
+//! The methods of a disk's store that scrub and repair use: finding missing shards, tracking the
+//! copies that must be rebuilt, and saving small values that the scrubber keeps across restarts.
 //!
-//! Nothing here reads records. Calls may block on index I/O, so async callers must use
-//! `run_blocking`. Invariant: an unreadable index takes the disk out of service.
+//! Nothing here reads shard records. Calls may block on index I/O, so async callers must use
+//! `run_blocking`. Invariant: an unreadable index takes the disk out of service until the index is
+//! rebuilt.
 
 use super::DiskStore;
 use super::record::ShardKey;
@@ -12,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tenfour_types::shard_service::ShardError;
 
-/// Gives [`DiskStore`] access to the shared state without being generic over the disk type.
+/// Lets [`DiskStore`] use the shared state without itself being generic over the disk type.
 pub(super) trait Inventory: Send + Sync {
     fn is_missing(&self, key: &ShardKey) -> Result<bool, ShardError>;
     fn mark_missing(&self, key: ShardKey);

@@ -1,9 +1,10 @@
-//! A disk's maintenance thread: zeroes space ahead of the appender, creates and recycles segments,
-//! writes index checkpoints, and checks the directory when idle.
+//! A disk's maintenance thread: zeroes segment space before the appender writes to it, creates and
+//! recycles segments, and writes index checkpoints. When idle, it checks that the disk's directory
+//! still exists.
 //!
-//! Invariants: the appender gets space only after it is allocated and the file's directory is
-//! flushed. If checkpoints rely on the `generation_journal`, each new segment generation is
-//! recorded there before it starts.
+//! Invariants: the appender is given space only after the file system has allocated it and the
+//! segment file's directory entry is flushed. If checkpoints rely on the `generation_journal`, each
+//! new segment generation is recorded there before it starts.
 
 use super::errors::{is_no_space, is_out_of_descriptors};
 use super::generation_journal::{self, GenerationJournal};
@@ -24,24 +25,25 @@ const ZERO_BUFFER_BYTES: usize = 256 << 10;
 const ZERO_STEP_BYTES_MIN: u32 = 1 << 20;
 /// Interval between directory checks. A full disk rechecks its free space at the same interval.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// If writes to a reopened index keep failing for this long without a reported cause, the index is
-/// considered corrupt.
+/// If writes to a reopened index keep failing for this long, and fjall reports no underlying cause,
+/// the index is considered corrupt.
 const INDEX_RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) struct Maintenance<D: Disk> {
     pub(super) shared: Arc<Shared<D>>,
     pub(super) engine: D::Engine,
     zeroes: AlignedBuffer,
-    /// Separate descriptors for zeroing the active and the next segment. The kernel reports a
-    /// write-back error only once per descriptor, so with a shared descriptor, zeroing could
-    /// consume an error that the appender's flush must see.
+    /// Separate file descriptors for zeroing the active and the next segment, each with its segment
+    /// number. The kernel reports a write-back error only once per descriptor, so with a shared
+    /// descriptor, zeroing could consume an error that the appender's flush must see.
     zeroing_files: Vec<(u32, D::File)>,
     /// Time of the last directory and free space check.
     last_check_at: Instant,
     /// When checkpoint writes started failing for a reason other than a full disk.
     index_failing_since: Option<Instant>,
     rebuild_limiter: RebuildLimiter,
-    /// `None` if no checkpoint relies on the journal, or if the disk has no space for it.
+    /// `None` until the journal is opened. It is never opened if no checkpoint relies on it, or if
+    /// the disk has no space for it.
     journal: Option<GenerationJournal<D::File>>,
     /// Number of the next segment whose header is checked.
     next_segment_to_check: u32,
@@ -190,7 +192,8 @@ impl<D: Disk> Maintenance<D> {
 
     /// Checks one segment's header per call, in rotation, and rewrites the header if both its
     /// copies are bad. An index rebuild would otherwise miss the segment. The check is needed only
-    /// if checkpoints include the headers, because startup then no longer reads them all.
+    /// if checkpoints include the segment headers: without those, startup reads every header
+    /// anyway.
     fn check_next_segment_header(&mut self) -> io::Result<()> {
         let header = {
             let state = self.shared.space.lock();
@@ -207,7 +210,7 @@ impl<D: Disk> Maintenance<D> {
         self.next_segment_to_check = header.number.saturating_add(1);
         let files = match self.shared.disk.open(&file_name(header.number)) {
             Err(error) if is_out_of_descriptors(&error) => return Err(error),
-            // Reads of the segment's shards will detect the error.
+            // Ignore the error here: reads of the segment's shards will report it.
             Err(_) => return Ok(()),
             Ok(file) => [file],
         };
@@ -224,8 +227,8 @@ impl<D: Disk> Maintenance<D> {
             let write_result = files
                 .iter()
                 .try_for_each(|file| header.write(&mut self.engine, file));
-            // Some filesystems need free space to overwrite data. The write is retried when this
-            // segment is next checked.
+            // Ignore a full disk: some file systems need free space even to overwrite data. The
+            // write is retried when this segment is next checked.
             return write_result.or_else(|error| {
                 if is_no_space(&error) {
                     Ok(())
@@ -284,11 +287,13 @@ impl<D: Disk> Maintenance<D> {
             return Ok(());
         };
         let (start, end) = (start_offset.into(), end_offset.into());
-        // Space within the file's current length may hold partial writes from a crash, so it must
-        // be overwritten with zeroes.
+        // For large records, extending the file with `fallocate` is enough. That works only at the
+        // end of the file: space within its current length may hold partial writes from a crash,
+        // and must be overwritten with zeroes.
         let has_large_records = self.shared.space.lock().has_large_records;
         let allocate_result = if has_large_records && self.shared.disk.length(file)? == start {
-            // No flush is needed: a record's own flush persists the file's length.
+            // No flush is needed: the flush of the first record written here also persists the
+            // file's new length.
             self.engine.allocate(file, start, end)
         } else {
             Err(ErrorKind::Unsupported.into())
@@ -327,8 +332,9 @@ impl<D: Disk> Maintenance<D> {
         Ok(())
     }
 
-    /// Prepares the next segment, by recycling one without live records or creating a file. A crash
-    /// here leaves a file with no valid header and no records, which the next startup removes.
+    /// Prepares the next segment, by recycling one that has no live records or by creating a file.
+    /// A crash here leaves a file with no valid header and no records, which the next startup
+    /// removes.
     fn prepare_next_segment(&mut self) -> io::Result<()> {
         let shared = Arc::clone(&self.shared);
         shared.update_file_capacity()?;
@@ -357,7 +363,7 @@ impl<D: Disk> Maintenance<D> {
                 self.mark_full(may_use_spare_segments);
                 return Ok(());
             }
-            // Prefer a segment whose space is still allocated.
+            // Prefer a segment whose blocks have not been returned to the file system.
             let is_released = |number: &u32| state.released_segments.contains(number);
             let recycled_number = recyclable_segments.iter().copied().min_by_key(is_released);
             let unused_number = (0..)
@@ -389,9 +395,9 @@ impl<D: Disk> Maintenance<D> {
             None => self.create_segment(&header),
         });
         if result.is_err() {
-            // Skip this order, since it may already be in the journal. `next_order` is incremented
-            // only after the attempt, so that checkpoints taken meanwhile report the generation as
-            // not yet started.
+            // Do not reuse this generation's order, since it may already be in the journal.
+            // `next_order` is incremented only after the attempt, so that checkpoints taken
+            // meanwhile report the generation as not yet started.
             shared.space.lock().next_order += 1;
         }
         match result {
@@ -411,8 +417,9 @@ impl<D: Disk> Maintenance<D> {
         Ok(())
     }
 
-    /// Opens the generation journal if checkpoints rely on it or it already exists. If there is no
-    /// space for the journal, the next startup reads all segment headers instead.
+    /// Opens the generation journal if checkpoints rely on it, or if it already exists and so must
+    /// be kept up to date. Having no space for it is not an error: the next startup then reads all
+    /// segment headers.
     fn open_journal(&mut self) -> io::Result<()> {
         if self.journal.is_some() {
             return Ok(());
@@ -528,8 +535,8 @@ impl<D: Disk> Maintenance<D> {
         Ok(())
     }
 
-    /// Returns whether the rows were written. fjall does not recover from errors such as a full
-    /// disk, so it is reopened for the next attempt.
+    /// Writes the rows to fjall, and returns whether that succeeded. If the previous write failed,
+    /// reopens the index first, because fjall does not recover from errors such as a full disk.
     fn write_index(&mut self, frozen_rows: &FrozenRows) -> bool {
         let index = &self.shared.index;
         let reopen_result = if self.index_failing_since.is_some() {
@@ -560,16 +567,17 @@ impl<D: Disk> Maintenance<D> {
     }
 }
 
-/// Returns whether an index that still fails after reopening may yet recover. fjall hides the
-/// errors of its background threads, so an unexplained failure may be only a temporary lack of file
-/// descriptors.
+/// Returns whether an index that still fails after being reopened may yet recover. fjall hides the
+/// errors of its background threads, so a failure without a cause may be only a temporary lack of
+/// file descriptors.
 fn is_transient(error: &fjall::Error, failure_duration: Duration) -> bool {
     let is_unexplained = matches!(error, fjall::Error::Poisoned | fjall::Error::Locked);
     is_out_of_descriptors(error) || (is_unexplained && failure_duration < INDEX_RECOVERY_TIMEOUT)
 }
 
-/// Returns the next range to zero, if fewer than `ahead_bytes` bytes are ready. The first range is
-/// small, since the appender may be waiting for it.
+/// Returns a task that zeroes the next range of the segment, if fewer than `ahead_bytes` bytes are
+/// zeroed beyond its last record. The range is small while little is zeroed, since the appender may
+/// be waiting for it.
 fn next_zeroing_task<F>(head: &Option<WriteHead<F>>, ahead_bytes: u32) -> Option<MaintenanceTask> {
     let head = head.as_ref()?;
     let target_offset = head

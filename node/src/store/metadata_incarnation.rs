@@ -1,6 +1,6 @@
-//! Records on each disk the state that the metadata service last reported: the service's state mark
-//! (which changes when the service is restored or reinitialised), and each metadata group's applied
-//! log index.
+//! The *metadata incarnation*: a file on each disk that records the state of the metadata service
+//! as the node last saw it. It holds the service's state mark (a random id that changes when the
+//! service is restored or reinitialised), and each metadata group's applied log index.
 //!
 //! ```text
 //!      0  magic "10-4meta" | 8 version u16 | 10 groups u16 | 12 zero [4] | 16 mark u128 |
@@ -8,9 +8,11 @@
 //!         then crc64 of everything before it, zeros up to 4096
 //! ```
 //!
-//! The node deletes no shards if the service does not match this record, because a service that
-//! lost its state or was rolled back may report live shards as unreferenced. Invariant: the file is
-//! replaced atomically, by a rename.
+//! The node deletes no shards if the service's mark differs from this file's, or if an applied
+//! index has gone backwards. A service that lost its state or was rolled back may report live
+//! shards as unreferenced.
+//!
+//! Invariant: the file is replaced atomically, by a rename.
 
 use super::fields::FieldReader;
 use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, read_one};
@@ -77,7 +79,8 @@ impl MetadataIncarnation {
         })
     }
 
-    /// Reads the record. Returns `None` if it was never written, and an error if it is damaged.
+    /// Reads the incarnation file. Returns `None` if it was never written, and an error if it is
+    /// damaged.
     pub(super) fn read<D: Disk>(disk: &D) -> io::Result<Option<Self>> {
         let file = match disk.open(FILE_NAME) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -90,7 +93,7 @@ impl MetadataIncarnation {
             .ok_or_else(|| ErrorKind::InvalidData.into())
     }
 
-    /// Writes the record durably.
+    /// Replaces the incarnation file, atomically and durably.
     pub(super) fn write<D: Disk>(&self, disk: &D) -> io::Result<()> {
         super::small_file::replace(disk, FILE_NAME, TEMP_FILE_NAME, &self.to_bytes())
     }

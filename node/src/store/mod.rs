@@ -76,8 +76,8 @@ use view::StoreView;
 
 /// Maximum number of queued jobs for a disk's appender, and for its readers.
 const QUEUE_JOBS_MAX: usize = 4096;
-/// Maximum segment size. A restart skips a fixed number of record sequence numbers. A segment must
-/// hold fewer records than that number.
+/// Maximum segment size. After a restart, record sequence numbers jump ahead by a fixed amount, and
+/// a segment must hold fewer records than that amount.
 const SEGMENT_BYTES_MAX: u32 = 1 << 30;
 
 /// A disk's identity and size limits.
@@ -95,9 +95,9 @@ pub struct DiskSettings {
 /// Options for reading a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ReadOptions {
-    /// If set, the caller must check the blocks against the returned checksum table, and report
-    /// damage by calling [`DiskStore::verify`]. The store still verifies a shard copy that is known
-    /// to be damaged.
+    /// If set, the store does not verify the blocks. The caller must check them against the
+    /// returned checksum table, and on a mismatch call [`DiskStore::verify`], which marks the copy
+    /// as damaged. The store still verifies a copy that is already known to be damaged.
     pub skip_verification: bool,
     /// Gives this read a lower priority than client reads, without starving it.
     pub is_background: bool,
@@ -152,7 +152,8 @@ impl<M: RecordMemory> DiskStore<M> {
         )
     }
 
-    /// Opens an existing disk, and scans all unindexed segments.
+    /// Opens an existing disk. Returns only after all segments that the index lacks have been
+    /// scanned.
     pub fn open<D: Disk>(
         disk: D,
         settings: DiskSettings,
@@ -375,7 +376,8 @@ impl<M: RecordMemory> DiskStore<M> {
         );
     }
 
-    /// Starts foreground fetches together. The caller verifies their blocks.
+    /// Queues several fetches at once, at foreground priority. The blocks are not verified; the
+    /// caller must do that.
     pub fn fetch_many(&self, fetches: Vec<(FetchRange, M, FetchCallback<M>)>) {
         let request_count = &self.view.health().request_count;
         request_count.fetch_add(fetches.len() as u64, Ordering::Relaxed);
@@ -440,17 +442,18 @@ impl<M> DiskStore<M> {
         self.view.damaged_keys()
     }
 
-    /// Prevents copies from being tombstoned while the guard is held. Repair holds the guard while
-    /// it confirms that a copy exists.
+    /// Prevents all copies on this disk from being tombstoned while the guard is held. Repair holds
+    /// the guard while it confirms that a copy exists.
     ///
-    /// Garbage collection rechecks the cluster map after acquiring the exclusive lock. It therefore
-    /// uses a map at least as new as the one that repair used.
+    /// Garbage collection fetches the cluster map again after `lock_for_tombstoning`. Its map is
+    /// therefore at least as new as the one under which repair confirmed the copy.
     pub async fn pin(&self) -> RwLockReadGuard<'_, ()> {
         self.tombstone_lock.read().await
     }
 
-    /// Acquires the exclusive tombstoning lock. The caller must hold the lock from before its final
-    /// metadata query until the tombstones are written.
+    /// Acquires the exclusive tombstoning lock, waiting for all guards from `pin` to be dropped.
+    /// The caller must hold the lock from before its final metadata query until the tombstones are
+    /// written.
     pub async fn lock_for_tombstoning(&self) -> RwLockWriteGuard<'_, ()> {
         self.tombstone_lock.write().await
     }
@@ -487,8 +490,8 @@ impl<M> DiskStore<M> {
         self.view.copies(cursor, limit.max(1))
     }
 
-    /// Returns the space that tombstoned copies still occupy in sealed segments, in bytes. Updated
-    /// every half second, and after a segment is compacted.
+    /// Returns the space that tombstoned copies still occupy in segments that are no longer written
+    /// to, in bytes. Updated every half second, and after a segment is compacted.
     pub fn dead_bytes(&self) -> u64 {
         self.view.dead_bytes()
     }

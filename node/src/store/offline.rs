@@ -1,8 +1,10 @@
-//! Read-only access to a disk while its node is not running.
+//! Read-only access to a disk's shards while its node is not running.
 //!
-//! The disk is opened as its node would open it (locked, log replayed, index rebuilt if lost), but
-//! accepts no records. Invariant: returned data always matches its key: the header, the digest and
-//! every block's CRC are verified.
+//! The disk is opened as its node would open it: it is locked, the log is replayed, and the index
+//! is rebuilt if it is lost. No records can be appended.
+//!
+//! Invariant: returned data always matches its key: the header, the digest and every block's CRC
+//! are verified.
 
 use super::errors::OpenError;
 use super::index::{Index, Page, REBUILD_MESSAGE};

@@ -50,8 +50,8 @@ const HEADER_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// `UNREADABLE_COPIES_MAX` in `reader/unreadable.rs`.
 const UNREADABLE_SEGMENTS_MAX: usize = 8;
 
-/// Recovers an opened disk. If more than `foreground_segments_max` segments follow the last
-/// checkpoint, those segments are scanned later, in the background (backfill).
+/// Recovers an opened disk. If more than `foreground_segments_max` segments need replay, they are
+/// instead scanned in the background, after the disk is in service (backfill).
 pub(super) fn recover<D: Disk>(
     disk: &D,
     superblock: &Superblock,
@@ -76,7 +76,8 @@ pub(super) fn recover<D: Disk>(
             .map(|log_end| (replay, log_end))
     };
     let (replay, log_end) = match run_replay(index) {
-        // fjall detects corruption only when it reads the data.
+        // fjall, which stores the index, detects corruption only when it reads the data. So replay
+        // can fail on an index that opened cleanly.
         Err(OpenError::Index(error)) if !is_out_of_descriptors(&error) => {
             tracing::warn!(directory = %index_dir.display(), %error, "{REBUILD_MESSAGE}");
             run_replay(Index::create(&index_dir, superblock.generation)?)?
@@ -97,8 +98,8 @@ pub(super) fn recover<D: Disk>(
     {
         let file = Arc::new(disk.open(&file_name(segment_number))?);
         state.cache_file(segment_number, Arc::clone(&file));
-        // Treat the space past the log's end as not zeroed, because the zeroes written there may
-        // never have been flushed.
+        // Do not assume that the space past the log's end is zeroed: the zeroes that the appender
+        // writes ahead may never have been flushed.
         state.active_head = Some(WriteHead {
             segment_number,
             file,
@@ -115,8 +116,8 @@ pub(super) fn recover<D: Disk>(
     })
 }
 
-/// The headers that were read (`None` if neither copy is valid), and the segments whose headers
-/// could not be read.
+/// Two lists by segment number: the headers that were read (`None` if neither copy is valid), and
+/// the I/O errors for those that could not be read.
 type HeaderReadResults = (Vec<(u32, Option<SegmentHeader>)>, Vec<(u32, io::Error)>);
 
 fn load_segments<D: Disk>(

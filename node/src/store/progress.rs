@@ -4,7 +4,7 @@
 use std::io::{self, ErrorKind};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-/// Scan counters, which keep advancing while the disk responds.
+/// Progress counters of one segment scan. They keep advancing as long as the disk responds.
 #[derive(Debug, Default)]
 pub struct Progress {
     segments_scanned: AtomicU64,

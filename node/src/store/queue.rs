@@ -2,9 +2,9 @@
 //! in batches.
 //!
 //! Foreground jobs have priority over background jobs (repair and scrub), but every batch includes
-//! a few background jobs. The longer the background backlog, the more of it a batch takes. An
-//! urgent background task can thus get more disk time by submitting more jobs at once. Background
-//! jobs also yield to the foreground jobs of a sibling queue, whose thread uses the same disk.
+//! a few background jobs. That number grows with the background backlog, so an urgent background
+//! task can get more disk time by submitting more jobs at once. Background jobs also yield to the
+//! foreground jobs of a sibling queue, which is another thread's queue for the same disk.
 
 use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
@@ -63,13 +63,13 @@ impl<T> Queue<T> {
         }
     }
 
-    /// Adds a job, or returns it if the queue is full or closed.
+    /// Adds a foreground job. If the queue is full or closed, the error carries the job back.
     pub(super) fn push(&self, job: T) -> Result<(), PushError<T>> {
         self.add(job, |state| &mut state.foreground_jobs)
     }
 
-    /// Like `push` for each job, but wakes the thread only once, so that it takes them as one batch.
-    /// Returns the jobs that were rejected.
+    /// Like `push` for each job, but wakes the consumer only once, so that it takes the jobs as one
+    /// batch. Returns the jobs that were rejected.
     pub(super) fn push_all(&self, jobs: Vec<T>) -> Vec<PushError<T>> {
         if jobs.is_empty() {
             return Vec::new();

@@ -1,8 +1,8 @@
 //! Replaces a damaged index with an empty one while the disk stays in service.
 //!
-//! Appends are paused during the swap, so that the end of the unindexed log is known exactly. A
-//! crash leaves an index with no checkpoint, or with a checkpoint that records the gap (the
-//! unindexed range of the log). Invariant: while the new index is incomplete, a missing row is
+//! Appends are paused during the swap, so that the gap (the range of the log that the new index
+//! does not cover) has an exact end. A crash leaves either an index with no checkpoint, or a
+//! checkpoint that records the gap. Invariant: while the new index is incomplete, a missing row is
 //! never taken to mean that the shard is absent.
 
 use super::DiskStore;
@@ -33,7 +33,8 @@ impl RebuildLimiter {
         self.retry_at.is_none_or(|retry_at| now >= retry_at)
     }
 
-    /// Starts a rebuild. An error means that the disk must be taken out of service.
+    /// Tries to start a rebuild. Returns `Ok` also after a failure that can be retried. An error
+    /// means that the disk must be taken out of service.
     pub(super) fn try_rebuild<D: Disk>(&mut self, shared: &Shared<D>) -> Result<(), OpenError> {
         let now = Instant::now();
         self.start_times
@@ -115,7 +116,8 @@ impl<M> DiskStore<M> {
         self.view.is_available()
     }
 
-    /// Returns whether the disk is fully functional: neither poisoned nor rebuilding its index.
+    /// Returns whether the disk is fully functional: it has not been taken out of service, and is
+    /// not rebuilding its index.
     pub fn is_in_service(&self) -> bool {
         !self.is_poisoned() && self.rebuild_progress().is_none()
     }

@@ -31,7 +31,7 @@ impl<M: DerefMut<Target = [u8]> + Send + 'static> RecordMemory for M {}
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ShardKey {
     pub stripe: StripeId,
-    /// The shard's position among the stripe's 14.
+    /// The shard's position among the 14 shards of its stripe.
     pub index: ShardIndex,
     pub digest: Digest,
 }
@@ -121,8 +121,9 @@ pub struct VerifiedRecord<M> {
 }
 
 impl<M: RecordMemory> VerifiedRecord<M> {
-    /// Verifies the record at the start of `memory`. Only the first `received_bytes` bytes hold
-    /// received data. The caller must have exclusive access to the memory.
+    /// Verifies the record at the start of `memory`. `received_bytes` is the number of bytes
+    /// received, which may include the record's padding. The caller must have exclusive access to
+    /// the memory.
     pub fn verify(mut memory: M, received_bytes: usize) -> Result<Self, (M, ShardError)> {
         match verify_record(&memory, received_bytes) {
             Ok(header) => {

@@ -19,7 +19,8 @@ pub(super) struct RedoChanges {
     pub(super) added_row: Option<(ShardKey, IndexRow)>,
     /// The older copy that the record supersedes.
     replaced_row: Option<IndexRow>,
-    /// The copy that the index already has, if it is the record's own copy or a later one.
+    /// Set if the index already has this record's copy of the shard, or a later copy. Holds that
+    /// index row.
     pub(super) already_indexed_row: Option<(ShardKey, IndexRow)>,
     /// The copies that the record's tombstones delete.
     tombstoned_rows: BTreeMap<ShardKey, IndexRow>,

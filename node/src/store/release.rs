@@ -1,7 +1,7 @@
 //! Returns the space of free segments to the file system, by truncating them to their headers.
 //!
-//! The file keeps its header and generation, so recovery sees a segment without records, and
-//! tombstones that refer to the generation are kept. Invariant: only recyclable segments are
+//! A truncated file keeps its header and generation. Recovery therefore sees an empty segment, and
+//! tombstones that refer to that generation are still kept. Invariant: only recyclable segments are
 //! truncated, so a crash before or after the truncation loses nothing that is needed.
 
 use super::errors::{is_no_space, is_out_of_descriptors};
@@ -14,10 +14,11 @@ use std::time::{Duration, Instant};
 use tenfour_types::Scaled;
 
 /// How long a segment stays free before it is truncated. The delay lets a steady write load reuse
-/// the segment. It also lets reads finish that located a record just before the record was deleted
-/// or moved.
+/// the segment. It also gives time to any read that looked up a record just before the record was
+/// deleted or moved.
 pub(super) const RELEASE_DELAY: Duration = Duration::from_secs(15);
-/// One free segment stays allocated for every this many segments of live data.
+/// Sizes the reserve of free segments that are not truncated: one for every 16 segments' worth of
+/// live data.
 const LIVE_SEGMENTS_PER_RETAINED_SEGMENT: u64 = 16;
 const RETAINED_SEGMENTS_MAX: u64 = 4;
 /// Time limit for one pass over the free segments, since the appender may be waiting for this
@@ -62,7 +63,7 @@ impl SegmentReleaser {
             }
             let file = match shared.disk.open(&file_name(number)) {
                 Err(error) if is_out_of_descriptors(&error) => return Err(error),
-                // Recycling the segment will report the error.
+                // Skip the segment. The error is reported when the segment is next recycled.
                 Err(_) => continue,
                 Ok(file) => file,
             };

@@ -13,7 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use tenfour_types::record::RECORD_BYTES_MAX;
 
-/// Maximum size of a group commit: its last record may start just below `BATCH_BYTES_MAX`.
+/// Maximum size of a group commit. It can exceed `BATCH_BYTES_MAX` by one record, because the last
+/// record may start just below that limit.
 const GROUP_COMMIT_BYTES_MAX: u32 = (BATCH_BYTES_MAX + RECORD_BYTES_MAX) as u32;
 const REWRITE_CHUNK_BYTES: u32 = 1 << 20;
 
@@ -23,8 +24,9 @@ pub(super) struct LogEnd {
     pub(super) offset: u32,
 }
 
-/// Rewrites and flushes a range. A flush alone is not enough: after a failed flush the kernel marks
-/// the pages as clean, so a later flush would succeed without writing them.
+/// Reads a range, writes it back and flushes it, to make it durable. A flush alone is not enough:
+/// after a failed flush the kernel marks the pages as clean, so a later flush would succeed without
+/// writing them.
 fn rewrite_range<E: Engine>(
     engine: &mut E,
     file: &E::File,
@@ -45,9 +47,9 @@ fn rewrite_range<E: Engine>(
     Ok(engine.flush(file)?)
 }
 
-/// Returns whether a segment covered by the checkpoint has no summary, and so may hold shards that
-/// the index does not count. Empty segments are ignored, because they are left behind when the disk
-/// fills up while a segment is being created.
+/// Returns whether a segment that the checkpoint covers has no summary in the index. Such a segment
+/// may hold shards that are missing from the live counts. Empty segments are ignored, because they
+/// are left behind when the disk fills up while a segment is being created.
 fn has_segment_without_summary<D: Disk>(
     disk: &D,
     segments: &BTreeMap<u32, Segment>,
@@ -156,10 +158,11 @@ impl<'a, D: Disk> Replay<'a, D> {
 
     /// Replays the checkpoint's gap and everything after the checkpoint, in write order.
     ///
-    /// If this covers more than `foreground_segments_max` segments, most of the work is left to the
-    /// background backfill. If the checkpoint has no gap, this method then only finds the end of
-    /// the log. If it has a gap, the method skips the gap and replays the records after the
-    /// checkpoint.
+    /// If that is more than `foreground_segments_max` segments, most of the work is left to the
+    /// background backfill:
+    ///
+    /// - If the checkpoint has no gap, this method only finds the end of the log.
+    /// - If it has a gap, this method skips the gap and replays the records after the checkpoint.
     pub(super) fn run(
         &mut self,
         foreground_segments_max: usize,
@@ -172,9 +175,9 @@ impl<'a, D: Disk> Replay<'a, D> {
             .collect();
         headers.sort_unstable_by_key(|header| header.order);
         self.state.checkpointed_order = self.start_position.order;
-        // Find the segment that may hold a torn write. That is the last segment with records, since
-        // preallocated segments may be empty. If no later segment has records, it is the one that
-        // was active at the checkpoint.
+        // Find the segment that may hold a torn write: the last one with records, since
+        // preallocated segments after it may be empty. If no segment started since the checkpoint
+        // has records, use the segment that was active at the checkpoint.
         let checkpoint_segment_index = headers
             .iter()
             .position(|header| header.order == self.start_position.order)
@@ -241,7 +244,8 @@ impl<'a, D: Disk> Replay<'a, D> {
                 offset: end_offset,
             });
         }
-        // Treat the previous segment as full: recovery would not look for records appended to it.
+        // Treat the fallback segment as full. It precedes the checkpoint, so a later recovery would
+        // not replay records appended to it.
         Ok(fallback_end_segment
             .map(|header| LogEnd {
                 segment_number: header.number,
@@ -250,8 +254,8 @@ impl<'a, D: Disk> Replay<'a, D> {
             .or(log_end))
     }
 
-    /// Records the log from the checkpoint to its end (in `newest_segment`) as the gap, which the
-    /// background backfill will scan.
+    /// Marks everything from the checkpoint to the end of the log as the gap, for the background
+    /// backfill to scan. Scans only `newest_segment`, to find where the log ends.
     fn defer_to_backfill(
         &mut self,
         newest_segment: Option<&SegmentHeader>,

@@ -7,9 +7,9 @@
 //! - its block table matches the digest.
 //!
 //! In the last segment written, payloads are verified too, because the last group commit may be
-//! torn. Torn records must be erased. Otherwise a later index rebuild would accept them, because it
-//! verifies payloads only in the segment that is last by then. An unreadable record may be intact,
-//! so it is not treated as torn.
+//! torn. Torn records must be erased: once the log has moved on to another segment, an index
+//! rebuild no longer verifies their payloads and would accept them. An unreadable record may be
+//! intact, so it is not treated as torn.
 //!
 //! After damage, the scan continues block by block, so bit rot in one record loses only that
 //! record. Object data cannot be mistaken for a record, because clients cannot know the segment's

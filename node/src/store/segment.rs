@@ -2,16 +2,16 @@
 //! generation each time its file is reused.
 //!
 //! ```text
-//!      0  magic "10-4segm" | 8 version u16 | 10 zero [6] | 16 generation u64 | 24 order u64 | 32 min sequence u64 | 40 target generation u64 |
+//!      0  magic "10-4segm" | 8 version u16 | 10 zero [6] | 16 generation id u64 |
+//!     24  order u64 | 32 min sequence u64 | 40 disk generation u64 |
 //!     48  segment bytes u32 | 52 number u32 | 56 crc64, zeros up to 4096
 //!   4096  a second copy
 //!   8192  records, back to back
 //! ```
 //!
-//! The generation is a random id that is never disclosed, so object data cannot be mistaken for a
-//! record header of this segment. The `order` field numbers the disk's generations in the order in
-//! which they were written. No record of this generation has a sequence number below
-//! `min_sequence`.
+//! The generation id is random and never disclosed, so object data cannot be mistaken for a record
+//! header of this segment. The `order` field numbers the disk's generations in the order in which
+//! they were written. No record of this generation has a sequence number below `min_sequence`.
 //!
 //! Invariant: when a segment is recycled, the two copies of its header are written and flushed in
 //! turn, so one of them is always intact.
@@ -31,13 +31,14 @@ const FILE_PREFIX: &str = "segment-";
 /// The header of a segment file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SegmentHeader {
-    /// Random id of this use of the file.
+    /// Random id of this generation, that is, of this use of the segment file.
     pub generation_id: u64,
-    /// Per-disk counter, incremented whenever a segment is created or recycled.
+    /// Position of this generation in the disk's log. Taken from a per-disk counter that is
+    /// incremented whenever a segment is created or recycled.
     pub order: u64,
     /// Lower bound for the sequence numbers of this generation's records.
     pub min_sequence: u64,
-    /// The disk's generation, from its superblock.
+    /// The random id in the disk's superblock, which ties the segment to that disk.
     pub disk_generation: u64,
     pub segment_bytes: u32,
     /// The number in the file name.
@@ -86,8 +87,8 @@ impl SegmentHeader {
         body.try_into().unwrap_or([0; 64])
     }
 
-    /// Decodes one copy. Returns `None` if it is damaged, is not a header, or has an unsupported
-    /// version.
+    /// Decodes one copy of the header. Returns `None` if it is damaged, is not a segment header, or
+    /// has an unsupported format version.
     pub fn from_bytes(block: &[u8]) -> Option<Self> {
         let (body, crc) = block.get(..64)?.split_at_checked(CRC_OFFSET)?;
         if crc64(body).to_le_bytes() != crc {

@@ -34,7 +34,7 @@ pub(super) struct Shared<D: Disk> {
     pub(super) rebuild_progress: Progress,
 }
 
-/// Whether the disk is in service, and its counters.
+/// Whether the disk is in service, plus its request counters and I/O timers.
 pub(super) struct Health {
     pub(super) disk_id: DiskId,
     dir: PathBuf,
@@ -43,7 +43,7 @@ pub(super) struct Health {
     /// Set by the first failure and never cleared, so a poisoned disk always has a reason.
     poison_reason: OnceLock<String>,
     on_poison: OnPoison,
-    /// Number of stores and fetches since the disk was opened.
+    /// Number of shard write and read requests since the disk was opened.
     pub(super) request_count: AtomicU64,
 }
 
@@ -127,7 +127,7 @@ impl<D: Disk> Shared<D> {
         let free_bytes = self.disk.free_bytes()?;
         let segment_bytes = u64::from(self.space.segment_bytes);
         let index_bytes = self.index.disk_bytes();
-        // The size of a closed or incomplete index is not representative.
+        // The current size of a closed or incomplete index understates the size of a complete one.
         let is_index_incomplete =
             index_bytes == 0 || self.index.is_broken() || self.index.is_partial();
         let mut state = self.space.lock();
@@ -135,7 +135,8 @@ impl<D: Disk> Shared<D> {
             state.full_index_bytes = Some(index_bytes);
         }
         // Reserve space for the complete index. Otherwise segments could take the space that a
-        // rebuild needs, and nothing can be deleted while the index is incomplete.
+        // rebuild needs, and the disk would be stuck: no shard can be deleted until the rebuild
+        // ends.
         let last_complete_index_bytes = state.full_index_bytes;
         let expected_index_bytes = last_complete_index_bytes
             .unwrap_or_else(|| index_bytes + state.unindexed_rows_bytes(segment_bytes));
@@ -157,8 +158,8 @@ impl<D: Disk> Shared<D> {
         Ok(())
     }
 
-    /// Returns whether there is space for an index write. Check this first, because fjall does not
-    /// recover from a failed write.
+    /// Returns whether there is space for an index write. Call this before writing, because fjall
+    /// does not recover from a failed write.
     pub(super) fn has_space_for_index(&self) -> bool {
         let needed_bytes = u64::from(self.space.segment_bytes) / 4;
         self.disk
@@ -199,9 +200,9 @@ impl<D: Disk> Shared<D> {
         }
     }
 
-    /// Returns the copy's location. A row whose segment was recycled counts as `NotFound`. While
-    /// the index is incomplete, a copy without a row may still exist, so a failed lookup returns
-    /// the retryable `Overloaded`.
+    /// Returns the copy's location. Returns `NotFound` if the index has no row for it, or if the
+    /// row's segment has since been recycled. While the index is incomplete, the copy may still
+    /// exist, so the error is the retryable `Overloaded` instead.
     pub(super) fn locate(&self, key: &ShardKey) -> Result<IndexRow, ShardError> {
         let index_generation = self.index.generation();
         match self.locate_indexed(key) {
@@ -227,7 +228,8 @@ impl<D: Disk> Shared<D> {
         }
     }
 
-    /// Like `locate`, but returns `None` if there is no copy. Fails if the index is unavailable.
+    /// Like `locate`, but returns `None` if the copy or its segment does not exist. Fails if the
+    /// index is unavailable.
     pub(super) fn find_copy(&self, key: &ShardKey) -> Result<Option<IndexRow>, ShardError> {
         match self.locate(key) {
             Ok(row) => Ok(Some(row)),

@@ -2,8 +2,9 @@
 //! is written once, when the disk is created.
 //!
 //! ```text
-//!      0  magic "tenfour!" | 8 version u16 | 10 zero [6] | 16 cluster [16] | 32 target u32 | 36 node u32 |
-//!     40  target generation u64 | 48 segment bytes u32 | 52 zero u32 | 56 crc64, zeros up to 4096
+//!      0  magic "tenfour!" | 8 version u16 | 10 zero [6] | 16 cluster [16] |
+//!     32  disk id u32 | 36 node u32 | 40 disk generation u64 |
+//!     48  segment bytes u32 | 52 zero u32 | 56 crc64, zeros up to 4096
 //!   4096  second copy
 //! ```
 //!
@@ -101,7 +102,8 @@ impl Superblock {
     }
 }
 
-/// Reads the superblock in `dir`, or returns `None` if there is none. Works while the disk is open.
+/// Reads the superblock in `dir`, or returns `None` if there is none. Takes no lock, so it works
+/// even while a node has the disk open.
 pub fn read_superblock_in(dir: &Path) -> Result<Option<Superblock>, OpenError> {
     let try_read = || {
         let disk = RealDisk::open_buffered(dir)?;

@@ -30,8 +30,8 @@ pub fn retry_while_busy<T>(
     }
 }
 
-/// Like `retry_while_busy`, but also waits for a complete index: during a rebuild, the disk may
-/// return deleted shards.
+/// Like `retry_while_busy`, but also retries until no index rebuild is running. During a rebuild,
+/// reads of deleted shards may still succeed.
 pub fn retry_until_rebuilt<T>(
     disk_store: &TestStore,
     mut operation: impl FnMut() -> Result<T, ShardError>,

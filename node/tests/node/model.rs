@@ -37,7 +37,7 @@ enum Step {
         offset: u64,
         is_open: bool,
     },
-    /// A power cut with stores in flight. Each unflushed block may or may not survive.
+    /// A power cut while shard writes are in flight. Each unflushed block may or may not survive.
     PowerCut {
         in_flight: Vec<u64>,
         seed: u64,

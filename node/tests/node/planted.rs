@@ -1,5 +1,5 @@
-//! Checks that a simulated power cut detects premature acknowledgements and unsynced directory
-//! entries: acknowledged shards are lost when either bug is injected, and none are lost otherwise.
+//! Checks that the simulated power cut exposes two planted bugs: acknowledging before fsync, and
+//! not syncing the directory. Acknowledged shards must be lost with either bug, and none without.
 
 use crate::support::{Fixture, create, fetch, open, run_in_subprocess, settings, store};
 use tenfour_types::bugs::{Bug, plant};

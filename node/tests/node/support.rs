@@ -18,7 +18,7 @@ pub const DISK_ID: DiskId = DiskId(7);
 pub const CLUSTER: ClusterId = ClusterId([9; 16]);
 pub const NODE: NodeId = NodeId(3);
 
-/// Returns a pseudo-random payload seeded by `number`.
+/// Returns a pseudo-random payload that depends only on the arguments.
 pub fn payload(number: u64, payload_bytes: usize) -> Vec<u8> {
     let mut state = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut buffer = vec![0; payload_bytes];

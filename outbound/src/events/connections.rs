@@ -1,8 +1,8 @@
 //! A pool of connections to a message broker.
 //!
 //! A connection carries one message at a time, so any response from the broker belongs to that
-//! message. A connection returns to the pool only after a successful send. A connection that
-//! failed, hung or was cancelled mid-request is never reused.
+//! message. A connection returns to the pool only after a successful send. It is never reused after
+//! a send has failed, timed out or been cancelled.
 
 use super::{SendError, with_timeout};
 use futures::future::select_ok;
@@ -54,9 +54,9 @@ impl<P: Protocol> Pool<P> {
         }
     }
 
-    /// Sends a message. The wait for a free connection and the send itself have separate timeouts.
-    /// With one shared timeout, a send could start just before the deadline, and time out even
-    /// though the broker stored the message. The retry would then duplicate the message.
+    /// Sends a message. The wait for a free connection has one timeout, and the send itself has
+    /// another. If they shared a timeout, a send could start just before the deadline and time out
+    /// even though the broker stored the message. The retry would then duplicate the message.
     pub(super) async fn send(&self, message: &P::Message) -> Result<(), SendError> {
         let acquire_permit = async {
             let permit = self.permits.acquire().await.map_err(SendError::new)?;

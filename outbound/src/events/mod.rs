@@ -28,8 +28,8 @@ const NAME_BYTES_MAX: usize = 64;
 /// Configuration of event notifications.
 #[derive(Clone, Debug, Default)]
 pub struct EventsConfig {
-    /// The cluster's S3 region, as used in request signatures. Each event names this region as its
-    /// origin.
+    /// The cluster's S3 region, as used in request signatures. Every event reports it as the region
+    /// where the event occurred.
     pub region: String,
     /// The targets, with their names.
     pub targets: Vec<(String, EventTarget)>,
@@ -50,7 +50,8 @@ pub enum EventTarget {
         /// `nats://HOST:PORT`, or a comma-separated list of such addresses.
         address: String,
         subject: String,
-        /// Whether a JetStream stream stores the subject's messages and acknowledges each one.
+        /// Whether to wait for JetStream to acknowledge each message. Requires a JetStream stream
+        /// that stores the subject's messages.
         jetstream: bool,
     },
     /// Produces one Kafka record per event.
@@ -72,7 +73,7 @@ impl fmt::Debug for Token {
 }
 
 impl EventTarget {
-    /// Returns the target type, which is the last component of its ARN.
+    /// Returns the target's kind, which is the last component of its ARN.
     pub const fn kind(&self) -> &'static str {
         match self {
             Self::Webhook { .. } => "webhook",
@@ -121,8 +122,9 @@ impl SendError {
         }
     }
 
-    /// Whether the target responded and rejected the event. Retrying will not help, unless the
-    /// target is temporarily rejecting every event.
+    /// Whether the target rejected this event with a client error (HTTP 4xx). A retry is expected
+    /// to fail too, unless the cause is a temporary problem that makes the target reject every
+    /// event.
     pub fn is_rejection(&self) -> bool {
         self.is_rejection
     }
@@ -177,7 +179,7 @@ impl EventTargets {
         &self.region
     }
 
-    /// Returns the ARNs by which notification rules name the targets.
+    /// Returns the targets' ARNs, which notification rules use to refer to them.
     pub fn arns(&self) -> Vec<String> {
         let targets = self.targets.iter();
         targets

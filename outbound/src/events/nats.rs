@@ -33,7 +33,7 @@ pub(super) struct Nats {
     urls: String,
     subject: String,
     uses_jetstream: bool,
-    /// The NATS cluster members that a server advertised on the most recent connection.
+    /// The NATS cluster members that a server advertised when the gateway last connected.
     discovered_servers: Mutex<Vec<Server>>,
 }
 
@@ -74,7 +74,7 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
 pub(super) struct Connection {
     stream: BufReader<Box<dyn Stream>>,
-    /// Prefix of the reply subjects.
+    /// The prefix of the reply subjects on which JetStream sends its acknowledgements.
     inbox: String,
 }
 
@@ -162,8 +162,9 @@ impl Nats {
             .await?
             .map_err(io::Error::other)?;
 
-        // Verify discovered servers against the configured TLS name. NATS advertises them by IP
-        // address, and certificates rarely contain IP addresses.
+        // A discovered server inherits this server's `tls_name` for certificate verification,
+        // because NATS advertises servers by IP address, and certificates rarely contain IP
+        // addresses.
         let to_server = |address| Server {
             address,
             ..server.clone()

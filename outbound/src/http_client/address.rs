@@ -1,6 +1,6 @@
-//! Detects local host names and addresses, such as loopback and link-local addresses. Their meaning
-//! depends on the machine that connects, so a request through a proxy would reach a different
-//! machine.
+//! Detects host names and addresses whose meaning depends on the machine that connects, such as
+//! loopback and link-local addresses. Through a proxy, a request to one of them would reach the
+//! wrong machine.
 
 use hyper::Uri;
 use std::net::{IpAddr, Ipv6Addr};
@@ -30,7 +30,8 @@ pub fn port(uri: &Uri) -> u16 {
         })
 }
 
-/// Whether an address is loopback, link-local, unspecified, or EC2's instance metadata service.
+/// Whether an address is loopback, link-local, unspecified (including all of `0.0.0.0/8`),
+/// broadcast, or EC2's instance metadata service.
 pub fn is_local(address: IpAddr) -> bool {
     match address.to_canonical() {
         IpAddr::V4(address) => {
@@ -48,8 +49,8 @@ pub fn is_local(address: IpAddr) -> bool {
     }
 }
 
-/// Whether the URL names a local host. Checks only the URL's text, because DNS is often unavailable
-/// on machines behind a proxy.
+/// Whether the URL's host is a name or address whose meaning depends on the machine that connects.
+/// Does not resolve the name, because DNS is often unavailable on machines behind a proxy.
 pub(super) fn is_local_host(uri: &Uri) -> bool {
     let host = host(uri).trim_end_matches('.').to_ascii_lowercase();
     match host.parse() {

@@ -22,8 +22,9 @@ use tower_service::Service;
 
 type BoxError = Box<dyn Error + Send + Sync>;
 
-/// A failure to connect through a proxy. A failed request displays only its innermost cause. This
-/// error deliberately has no `source`, so that the displayed message names the proxy.
+/// A failure to connect through a proxy. A `RequestError` displays only its innermost cause. This
+/// error has no `source`, so that it is the innermost cause and the displayed message names the
+/// proxy.
 #[derive(Debug, thiserror::Error)]
 enum ProxyError {
     #[error("proxy {0} is not supported: its URL must start with http://")]
@@ -58,9 +59,9 @@ impl Connector {
             .filter(|_| !addresses.iter().any(|address| is_local(address.ip())))
     }
 
-    /// Whether a proxied request needs a `CONNECT` tunnel. HTTPS and fixed `addresses` need one.
-    /// Other plain HTTP requests are forwarded, because proxies usually allow tunnels to port 443
-    /// only.
+    /// Whether a proxied request needs a `CONNECT` tunnel, which is the case for HTTPS and whenever
+    /// `addresses` is set. Other requests are sent to the proxy for forwarding, because proxies
+    /// usually allow tunnels only to port 443.
     pub(super) fn needs_tunnel(&self, uri: &Uri) -> bool {
         self.addresses.is_some() || uri.scheme_str() == Some("https")
     }
@@ -139,7 +140,8 @@ impl Service<Uri> for Connector {
     }
 }
 
-/// A TCP stream that tells hyper whether to send absolute URLs, as a forwarding proxy requires.
+/// A TCP stream that tells hyper whether its peer is a forwarding proxy. Requests to such a proxy
+/// must carry absolute URLs.
 pub(super) struct Stream {
     io: TokioIo<TcpStream>,
     is_forwarded: bool,

@@ -35,11 +35,11 @@ static PROXIES: LazyLock<Arc<Matcher>> =
 /// Settings of an [`HttpClient`].
 #[derive(Clone, Default)]
 pub struct Options<'a> {
-    /// PEM certificates that replace the system's roots.
+    /// A PEM file of CA certificates to trust instead of the system's root certificates.
     pub ca_file: Option<&'a Path>,
     /// If set, the client connects only to these addresses and does not resolve the URL's host.
-    /// With a proxy, the client requests a tunnel to the IP address. Given the host name, the proxy
-    /// could resolve it to an address that the caller has not checked.
+    /// With a proxy, the client requests a tunnel to the IP address rather than to the host name,
+    /// which the proxy could resolve to an address that the caller has not checked.
     pub addresses: Option<Vec<SocketAddr>>,
     /// Total timeout for connecting, divided evenly among the host's addresses.
     pub connect_timeout: Option<Duration>,
@@ -135,7 +135,7 @@ fn proxy_matcher(read_env: impl Fn(&str) -> Option<String>) -> Matcher {
 pub struct RequestError(legacy::Error);
 
 impl RequestError {
-    /// Returns the error message, prefixed with the stage of the request that failed, such as
+    /// Returns the error message, prefixed with the stage at which the request failed, such as
     /// connecting.
     pub fn message_with_stage(&self) -> String {
         if self.0.source().is_some() {

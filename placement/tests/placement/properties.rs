@@ -88,7 +88,8 @@ fn slots_per_disk(map: &ClusterMap, groups: &[PlacementGroup]) -> BTreeMap<DiskI
     slot_counts
 }
 
-/// Returns the largest relative deviation of a disk's slot count from its share by weight.
+/// Returns the largest relative difference between a disk's slot count and the count that its
+/// weight entitles it to.
 fn max_imbalance(map: &ClusterMap, groups: &[PlacementGroup]) -> f64 {
     let is_usable =
         |disk: &Disk| disk.state == DiskState::Up && map.nodes[&disk.node].state != NodeState::Out;
@@ -550,7 +551,7 @@ fn default_group_count_is_a_bounded_power_of_two() {
     );
 }
 
-/// Hashes the disks and sources of all slots.
+/// Hashes the current and previous disks of all slots.
 fn digest(groups: &[PlacementGroup]) -> u64 {
     let slots = groups.iter().flat_map(|group| &group.slots);
     let ids = slots.flat_map(|slot| std::iter::once(&slot.disk).chain(&slot.sources));
@@ -559,8 +560,8 @@ fn digest(groups: &[PlacementGroup]) -> u64 {
     })
 }
 
-/// Replicas that run different releases must get identical results from `plan`, `refill` and
-/// `rebalance`. The expected digests are those of the first release.
+/// Metadata replicas that run different releases must get identical results from `plan`, `refill`
+/// and `rebalance`. The expected digests are those of the first release.
 #[test]
 fn plan_matches_first_release() {
     let clusters = [
@@ -695,9 +696,9 @@ fn shard_indexes(positions: &[usize]) -> Vec<ShardIndex> {
         .collect()
 }
 
-/// Chooses substitute disks for the `absent_shards` of a placement group. The shards' own disks are
-/// used only as a last resort. Disks in `avoided_disks` are never chosen, and their nodes count as
-/// holding one more shard.
+/// Chooses substitute disks for the `absent_shards` of a placement group. The disks that the group
+/// assigns to those shards are used only as a last resort. Disks in `avoided_disks` are never
+/// chosen, and their nodes count as holding one more shard.
 fn substitutes(
     map: &ClusterMap,
     group_id: PlacementGroupId,

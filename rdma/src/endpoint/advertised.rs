@@ -15,7 +15,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::OnceLock;
 
-/// Identifies a running kernel. Processes with the same id can share memory.
+/// Identifies one boot of a host's Linux kernel. Processes with the same id can share memory.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct HostId(u64);
 
@@ -53,7 +53,8 @@ impl AdvertisedEndpoint {
         }
     }
 
-    /// Returns false if the endpoint is a socket on another host. Does not contact the peer.
+    /// Returns false if the endpoint is a unix socket on another host, and true otherwise. Does not
+    /// contact the peer.
     pub fn is_reachable(&self) -> bool {
         self.host.is_none() || self.host == HostId::current()
     }

@@ -70,8 +70,9 @@ async fn resolve_with<F: Future<Output = LookupResult> + Send + 'static>(
         .collect())
 }
 
-/// Connects to the first of a host's addresses that accepts the connection. The timeout is split
-/// among the addresses, so that an unresponsive address cannot use all of it.
+/// Connects to the first of a host's addresses that accepts the connection. For a host name,
+/// `timeout` is split among the addresses, so that an unresponsive address cannot use all of it.
+/// For a numeric address, `timeout` is not applied.
 pub async fn connect_stream(host_port: &HostPort, timeout: Duration) -> io::Result<TcpStream> {
     match host_port {
         HostPort::Ip(address) => TcpStream::connect(address).await,
@@ -99,14 +100,15 @@ async fn connect_to_first_reachable<T, F: Future<Output = io::Result<T>>>(
     result
 }
 
-/// Returns the addresses to listen on when `name` is advertised to peers, which resolve it on their
-/// own hosts.
+/// Returns the addresses to listen on when `name` is advertised to peers. `addresses` is what
+/// `name` resolves to on this machine; peers resolve it on their own hosts, and may get a different
+/// result.
 ///
 /// Many systems map their own name to a loopback address (127.0.1.1 in Debian's `/etc/hosts`),
 /// which other machines cannot reach. If this machine's own name resolves only to loopback
 /// addresses, the result is the wildcard address. Any other name that resolves only to loopback
-/// addresses is rejected, except `localhost`. The wildcard is not used for such a name, because the
-/// operator may have meant the listener to stay local.
+/// addresses is rejected, unless it contains `localhost`. The wildcard is not used for a rejected
+/// name, because the operator may have meant the listener to stay local.
 pub fn listen_addresses_for_name(name: &str, addresses: Vec<IpAddr>) -> io::Result<Vec<IpAddr>> {
     listen_addresses_on_host(
         &rustix::system::uname().nodename().to_string_lossy(),
@@ -203,7 +205,8 @@ fn join_or_start_lookup<F: Future<Output = LookupResult> + Send + 'static>(
     let cached_addresses = entry
         .map(|entry| entry.cached_addresses.clone())
         .unwrap_or_default();
-    // A lookup whose runtime has shut down will never finish, so it does not count as running.
+    // A lookup whose tokio runtime has shut down will never finish, so it does not count as
+    // running.
     let is_running =
         |entry: &&CacheEntry| entry.lookup.borrow().is_none() && entry.lookup.has_changed().is_ok();
     if let Some(entry) = entry.filter(is_running) {
@@ -355,7 +358,8 @@ mod tests {
             resolve_with_mock_result(unknown_host()).await.unwrap(),
             [SocketAddr::new(test_address(2), 9101)]
         );
-        // A hung lookup causes only a short delay, and no second lookup is started.
+        // A hung lookup falls back to the cached address after a short delay. The next call joins
+        // that lookup instead of starting another, so it never sees address 3.
         let fallback_addresses = resolve_with(&name, |_| std::future::pending())
             .await
             .unwrap();

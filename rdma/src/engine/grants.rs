@@ -12,11 +12,13 @@
 //! the grant then invalidates the rkey, and the memory is quarantined until the invalidation
 //! completes. The engine never takes such memory out of its entry.
 //!
-//! *Sealing* a grant means revoking it in order to read what the peer wrote.
+//! *Sealing* a grant means revoking it in order to read what the peer wrote. It is unrelated to
+//! encryption.
 //!
-//! Invariant: after `seal`, `revoke` or drop returns, no new access succeeds. After `seal` returns,
-//! no access is in progress either. After `revoke` or drop, a device may take slightly longer to
-//! invalidate the key. The memory is not reused until the key is invalid.
+//! Invariant: after `seal`, `revoke` or drop returns, the engine starts no new access. After `seal`
+//! returns, no access of any kind is in progress or possible. After `revoke` or drop, an RDMA
+//! device may still allow access until it has invalidated the key, and the memory is not reused
+//! until then.
 
 mod handles;
 
@@ -36,8 +38,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, oneshot};
 
-/// Start of registered memory in the address space that peers see. The base is nonzero, so that a
-/// zeroed address field is invalid.
+/// Peers address registered memory as this base plus the memory's offset. The base is nonzero, so
+/// that a zeroed address field is invalid.
 pub(crate) const ADDRESS_BASE: u64 = 1 << 32;
 
 /// Maximum number of encrypted WRITEs per grant.
@@ -48,7 +50,8 @@ const ENCRYPTED_WRITES_MAX: usize = 4096;
 #[derive(Default)]
 pub(crate) struct GrantTable {
     state: Mutex<State>,
-    /// Notified when a grant is revoked while the engine is using it.
+    /// Notified when a grant is revoked while an incoming WRITE is using it, and when the table is
+    /// closed.
     pub(crate) revoked_during_write: Notify,
 }
 
@@ -75,9 +78,10 @@ impl Entry {
         self.expires_at.is_some_and(|expires_at| expires_at <= now)
     }
 
-    /// Returns the entry's memory as `Ok`. If the device must invalidate the key first, returns
-    /// `Err` with a receiver that gets the memory afterwards. Must not be called with the table
-    /// locked.
+    /// Releases the entry's memory. Returns `Ok` with the memory if it is available now. If the
+    /// RDMA device must invalidate the key first, returns `Err` with a receiver, which then gets
+    /// the buffer if `is_sealing` is set and the grant is writable, and is closed otherwise. Must
+    /// not be called with the table locked.
     fn reclaim(self, is_sealing: bool) -> Result<Option<GrantedMemory>, oneshot::Receiver<Buffer>> {
         let Self {
             revocation, memory, ..
@@ -98,9 +102,9 @@ impl Entry {
 
 /// The source of the key by which a peer refers to a grant.
 pub(crate) enum GrantKey {
-    /// Chosen at random, and checked by this process's engine.
+    /// Chosen at random, and checked in software by this process.
     Random,
-    /// Assigned and checked by the device.
+    /// Assigned and checked by the RDMA device.
     #[cfg_attr(not(feature = "verbs"), allow(dead_code))]
     Device(u64, Box<dyn Permission>),
     /// A key that a test supplies. Unlike a `Device` key, it has no revocation handle.
@@ -120,7 +124,7 @@ enum GrantedMemory {
     Writable(Buffer),
     /// The peer may READ it.
     Readable(Frozen),
-    /// An incoming WRITE is in progress.
+    /// An incoming WRITE is in progress, and holds the buffer.
     InUse(NextOwner),
     /// GPU memory, which the engine cannot access. The revocation handle holds the memory's
     /// registration.
@@ -135,8 +139,8 @@ enum NextOwner {
 }
 
 impl GrantTable {
-    /// Adds a grant. On failure, revokes any permission on the device and then hands the memory
-    /// back.
+    /// Adds a grant. On failure, revokes the key on the RDMA device, if the device issued it, and
+    /// returns the memory with the error.
     fn insert(
         self: &Arc<Self>,
         memory: GrantedMemory,
@@ -180,7 +184,8 @@ impl GrantTable {
                             is_revoked: false,
                         });
                     }
-                    // A device never reissues a key that is in use.
+                    // An RDMA device should never reissue a key that is in use. Such a key cannot
+                    // be replaced by a random one, so fail.
                     MapEntry::Occupied(_) if device_key.is_some() => break GrantError::NoResources,
                     MapEntry::Occupied(_) => {}
                 }
@@ -272,7 +277,8 @@ impl GrantTable {
         self.revoked_during_write.notify_waiters();
     }
 
-    /// Revokes expired grants on the device, and returns the time of the next expiry.
+    /// Revokes the keys of expired grants on the RDMA device. Returns when the next remaining grant
+    /// expires.
     #[cfg(feature = "verbs")]
     pub(crate) fn revoke_expired_on_device(&self) -> Option<Instant> {
         let now = Instant::now();
@@ -313,8 +319,10 @@ impl GrantTable {
             .for_each(|revocation| revocation.revoke(Box::new(|| {})));
     }
 
-    /// Ends a grant. Returns the grant's memory as `Ok` if the memory is idle. Otherwise returns
-    /// `Err` with a receiver that gets the memory once the engine or device has finished with it.
+    /// Ends a grant. Returns `Ok` with the grant's memory if the memory is idle, and `Ok(None)` if
+    /// there is no such grant. Otherwise returns `Err` with a receiver. Once the engine or the RDMA
+    /// device has finished with the memory, the receiver gets the buffer if `is_sealing` is set,
+    /// and is closed otherwise.
     fn revoke(
         &self,
         key: u64,
@@ -357,8 +365,8 @@ impl GrantTable {
         drop(released_buffer);
     }
 
-    /// Bug injected for testing: takes a part of a divided buffer out of its grant without revoking
-    /// the key.
+    /// Bug injected for testing: if the grant's buffer was taken from a `BufferParts`, returns that
+    /// buffer without revoking the key.
     #[cfg(feature = "planted-bugs")]
     fn take_part_without_revoking(&self, key: u64) -> Option<Buffer> {
         let mut state = self.state.lock();
@@ -501,7 +509,8 @@ impl Drop for GrantHandle {
         {
             return self.table.release_without_revoking(self.remote.key);
         }
-        // Idle memory returns to its pool here; otherwise the engine frees it later.
+        // Idle memory returns to its pool here. Otherwise it returns when the WRITE in progress
+        // ends, or when the RDMA device has invalidated the key.
         drop(self.revoke(false));
     }
 }

@@ -128,7 +128,7 @@ async fn seal_does_not_revoke_newer_grant_with_same_key() {
             .await
             .is_err()
     );
-    // The key is now free, and the `seal` future has not been polled again yet.
+    // Ending the WRITE frees the key. Reuse it before the `seal` future is polled again.
     drop(incoming_write);
     let newer_grant = create_grant();
     drop(seal_future.await);

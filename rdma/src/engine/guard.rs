@@ -4,8 +4,8 @@
 //! Invalidation takes time, so revocation is asynchronous: a callback runs when the device confirms
 //! it.
 //!
-//! Invariant: every revocation callback is called exactly once, after the rkey is invalidated,
-//! regardless of which caller started the revocation.
+//! Invariant: several callers may revoke the same key. Each caller's callback is called exactly
+//! once, after the rkey is invalidated.
 
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -13,8 +13,8 @@ use std::sync::Arc;
 /// Called once the rkey has been invalidated.
 pub(crate) type RevocationCallback = Box<dyn FnOnce() + Send>;
 
-/// A peer's right to access memory, as enforced by the RDMA device. Dropping it revokes the right
-/// synchronously.
+/// A peer's right to access memory, as enforced by the RDMA device. Dropping it without calling
+/// `revoke` also revokes the right, and blocks until that is done.
 pub(crate) trait Permission: Send {
     /// Revokes the right, and calls `on_revoked` once the rkey has been invalidated, which may be
     /// before this returns.
@@ -68,7 +68,8 @@ impl RevocationHandle {
         Self(self.0.clone())
     }
 
-    /// Whether the permission is still in force. Also false while another thread holds the lock.
+    /// Whether revocation has not started yet. Does not wait for the lock, and returns false if
+    /// another thread holds it.
     #[cfg(feature = "verbs")]
     pub(super) fn is_active(&self) -> bool {
         self.0
@@ -82,7 +83,7 @@ mod tests {
     use super::*;
     use std::sync::atomic::{AtomicU32, Ordering};
 
-    /// A mock device whose revocation completes only when the test runs the stored callback.
+    /// A mock permission whose revocation completes only when the test runs the stored callback.
     struct SlowDevice(Arc<Mutex<Option<RevocationCallback>>>);
 
     impl Permission for SlowDevice {

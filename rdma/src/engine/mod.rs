@@ -1,8 +1,10 @@
-//! Emulates a NIC for providers that have none. Covers grants, queue pair state, ordering,
-//! receiver-not-ready errors, and flushing operations after an error.
+//! The provider-independent part of a connection: grants, queue pair state, ordering,
+//! receiver-not-ready errors, and flushing operations after an error. For `shm` and `tcp`, which
+//! have no RDMA device, this emulates the NIC.
 //!
 //! The engine checks each operation at the responder (the end whose memory is accessed), so a
-//! revocation or connection failure there takes effect immediately. The providers move the bytes.
+//! revocation or connection failure there takes effect immediately. The providers transfer the
+//! data.
 
 pub(crate) mod grants;
 pub(crate) mod guard;
@@ -28,7 +30,7 @@ pub(crate) struct QueuePair {
     pub(crate) tunables: Tunables,
     /// Set during connection setup, which may finish after the queue pair is created.
     pub(crate) peer_private_data: OnceLock<Vec<u8>>,
-    /// Set once encryption has been negotiated.
+    /// The connection's encryption state. Set once the ends have agreed whether to encrypt.
     pub(crate) protection: OnceLock<Protection>,
     pub(crate) grants: Arc<GrantTable>,
     pub(crate) receive_queue: ReceiveQueue,
@@ -87,7 +89,7 @@ impl QueuePair {
         self.protection.get()?.payload_cipher.as_ref()
     }
 
-    /// Longest message that the peer may send.
+    /// Returns the maximum size of a message from the peer, including any encryption overhead.
     pub(crate) fn message_bytes_max(&self) -> usize {
         MESSAGE_BYTES_MAX + self.payload_cipher().map_or(0, |_| OVERHEAD_BYTES)
     }

@@ -30,7 +30,7 @@ pub(crate) enum Operation {
     },
 }
 
-/// Where an operation's result is delivered.
+/// The channel on which an operation's result is delivered.
 #[derive(Debug)]
 pub(crate) enum Completer {
     /// The operation has no completion of its own: the next operation in the chain reports the
@@ -45,8 +45,8 @@ pub(crate) struct PendingOperation {
     pub(crate) sequence: u64,
     pub(crate) operation: Operation,
     pub(crate) completer: Completer,
-    /// Position just past this operation's descriptor in the provider's ring, once the descriptor
-    /// has been written.
+    /// `shm` only: the ring position just past this operation's descriptor. `None` until the
+    /// descriptor has been written to the ring.
     pub(crate) ring_end: Option<u64>,
 }
 
@@ -54,7 +54,8 @@ impl PendingOperation {
     /// Reports success to the waiter. For a READ, the waiter gets the buffer back. For a WRITE or
     /// SEND, the memory is released before the waiter is notified.
     pub(crate) fn succeed(self) {
-        // If the waiter is gone, the buffer returns to its pool here.
+        // If the waiter is gone, `send` fails, and a READ's buffer is dropped and returns to its
+        // pool.
         match (self.completer, self.operation) {
             (Completer::Unit(sender), operation) => {
                 drop(operation);
@@ -88,8 +89,8 @@ pub(crate) struct SendState {
     /// Sequence number of the newest posted operation; the first is 1.
     pub(crate) last_sequence: u64,
     pub(crate) is_failed: bool,
-    /// The operation that was at the head of the queue at the last check: its sequence number, and
-    /// when it was first seen at the head.
+    /// The operation that was at the head of the queue at the last call of `oldest_operation_age`:
+    /// its sequence number, and when it was first seen at the head.
     head_first_seen: Option<(u64, Instant)>,
 }
 
@@ -114,7 +115,8 @@ impl SendQueue {
         self.permits.available_permits() >= operation_count as usize
     }
 
-    /// Reserves queue entries if they are free now and no other task is waiting.
+    /// Reserves queue entries without waiting. Returns false if too few are free, or if another
+    /// task is already waiting for entries.
     pub(crate) fn try_reserve(&self, operation_count: u32) -> Result<bool, OperationError> {
         match self.permits.try_acquire_many(operation_count) {
             Ok(permits) => {
@@ -146,15 +148,17 @@ impl SendQueue {
         self.state.lock()
     }
 
-    /// Frees queue entries, one for each operation removed from `pending`.
+    /// Frees queue entries. The caller must free one for each operation that it removes from
+    /// `pending`.
     pub(crate) fn release(&self, operation_count: usize) {
         if operation_count > 0 {
             self.permits.add_permits(operation_count);
         }
     }
 
-    /// Completes all operations up to and including `sequence`. Fails if one of the operations is a
-    /// READ, because this kind of completion carries no data.
+    /// Completes all operations up to and including `sequence`, which the peer has acknowledged.
+    /// Fails if `sequence` was never posted, or if one of the operations is a READ, because an
+    /// acknowledgement carries no data.
     pub(crate) fn complete_through(&self, sequence: u64) -> Result<(), OperationError> {
         let mut completed_count = 0;
         let mut state = self.state.lock();
@@ -197,8 +201,9 @@ impl SendQueue {
         self.release(completed_count);
     }
 
-    /// Fails the oldest operation with `oldest_operation_error`, flushes the rest, and returns all
-    /// operations with their memory.
+    /// Fails the oldest operation with `oldest_operation_error`, and all later ones with `Flushed`.
+    /// If the oldest operation is unsignaled, the error goes to the operation that reports its
+    /// result. Returns all operations with their memory.
     pub(crate) fn fail(&self, oldest_operation_error: OperationError) -> Vec<Operation> {
         let pending_operations = {
             let mut state = self.state.lock();
@@ -220,7 +225,7 @@ impl SendQueue {
 
     /// Returns how long the oldest operation has been at the head of the queue, counted from the
     /// first call that saw it there. Time spent behind earlier operations does not count, so a slow
-    /// link that keeps making progress does not time out.
+    /// connection that keeps making progress does not time out.
     pub(crate) fn oldest_operation_age(&self) -> Option<Duration> {
         let mut state = self.state.lock();
         let (head_sequence, now) = (state.pending.front()?.sequence, Instant::now());

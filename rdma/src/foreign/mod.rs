@@ -2,9 +2,10 @@
 //! numbers, GIDs and packet sequence numbers are exchanged out of band (in HTTP headers, for S3
 //! over RDMA), without connection management or the fabric's handshake.
 //!
-//! These clients are called *foreign* peers. A foreign domain has its own protection domain and
-//! pool, so foreign peers share nothing with the cluster's connections. By default the peer gets no
-//! access to local memory: this end posts all READs and WRITEs, which access the peer's memory.
+//! Such clients are called *foreign* peers. A foreign domain has its own RDMA protection domain and
+//! memory pool, so foreign peers share nothing with the cluster's connections. By default the peer
+//! gets no access to local memory: this end posts all READs and WRITEs, which access the peer's
+//! memory.
 //!
 //! Local memory can be exposed to a single peer
 //! ([`ForeignPair::expose_for_write`](crate::ForeignPair::expose_for_write),
@@ -20,9 +21,9 @@
 //! messages and retries.
 //!
 //! Invariant: an operation owns its memory until the device can no longer access that memory.
-//! Dropping a future stops waiting, but does not cancel the transfer. The exception is a WRITE that
-//! is still being posted. Dropping its future closes the queue pair, because the WRITE's completion
-//! could no longer be detected.
+//! Dropping a future stops waiting, but does not cancel the transfer. There is one exception:
+//! dropping the future of `post_write` before posting has finished closes the queue pair, because
+//! the WRITE's completion could no longer be detected.
 //!
 //! Every build has these types. Without the `verbs` feature,
 //! [`ForeignDomain::open`](crate::ForeignDomain::open) fails.
@@ -42,7 +43,7 @@ pub struct ForeignConfig {
     pub name: String,
     /// Size of the registered memory in bytes, rounded up to 4 KiB. All of it is resident.
     pub pool_bytes: usize,
-    /// The address at which peers reach the device. Defaults to the first usable address of the
+    /// The local IP address of the RDMA device to use. Defaults to the first usable address of the
     /// first usable device.
     pub address: Option<IpAddr>,
     /// Timeouts; `operation_timeout` applies to each operation.
@@ -60,7 +61,7 @@ pub struct QueuePairAddress {
     pub psn: u32,
     /// The port number on the queue pair's device.
     pub port: u8,
-    /// The port's local identifier; zero on Ethernet.
+    /// The port's InfiniBand local identifier (LID); zero on Ethernet.
     pub lid: u16,
 }
 
@@ -74,11 +75,11 @@ pub struct DynamicTarget {
     pub key: u64,
     /// The GID of the target's port, if the port has one.
     pub gid: Option<[u8; 16]>,
-    /// The port's local identifier; zero on Ethernet.
+    /// The port's InfiniBand local identifier (LID); zero on Ethernet.
     pub lid: u16,
 }
 
-/// The address and key by which the other end of a queue pair accesses memory.
+/// The address and rkey with which a READ or WRITE refers to the other end's memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RemoteAddress {
     pub address: u64,
@@ -100,8 +101,8 @@ impl RemoteAddress {
 pub enum PeerAccess {
     /// No access: only this end posts operations.
     None,
-    /// The peer may WRITE. The queue pair has its own protection domain, and this end can post only
-    /// receives.
+    /// The peer may WRITE to exposed memory. The queue pair has its own protection domain, and this
+    /// end can post only receives, no READs or WRITEs.
     WriteOnly,
     /// The peer may READ and WRITE. For trusted peers.
     ReadWrite,

@@ -1,5 +1,6 @@
-//! Limits the number of unauthenticated peers. At the limit, the least recently active peer is
-//! evicted, so that silent peers cannot lock others out.
+//! Limits the number of connections that have not authenticated yet. At the limit, the least
+//! recently active one is evicted, so that peers that connect and send nothing cannot lock others
+//! out.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -22,7 +23,8 @@ struct State {
     peers: BTreeMap<u64, Arc<Notify>>,
 }
 
-/// A guard that holds one place under the limit on unauthenticated peers until it is dropped.
+/// Counts one peer against the limit on unauthenticated peers, until it is dropped or the peer is
+/// evicted.
 pub struct UnauthenticatedPeer {
     registry: Arc<UnauthenticatedPeers>,
     sequence: AtomicU64,
@@ -116,7 +118,7 @@ mod tests {
         let third = peers.admit();
         assert_eq!(first.unless_evicted(pending::<()>()).await, None);
         assert_eq!(second.unless_evicted(ready(2)).await, Some(2));
-        // Dropping the handle, as happens after authentication, frees its place under the limit.
+        // Dropping the guard, as happens after authentication, makes room for another peer.
         drop(third);
         let fourth = peers.admit();
         assert!(is_still_admitted(&second).await && is_still_admitted(&fourth).await);

@@ -2,8 +2,9 @@
 //! adjacent ones. It allocates from the smallest run that fits. Among runs of equal size, it picks
 //! the one with the lowest address. Every operation is O(log n).
 //!
-//! This best-fit policy tends to reuse pages, so the end of a pool stays untouched and never
-//! becomes resident. The allocator only tracks page numbers, and never touches memory.
+//! This best-fit policy tends to reuse pages that were used before, so the high addresses of a
+//! lightly used pool are never touched and take no physical memory. The allocator itself only
+//! tracks page numbers, and never accesses the memory.
 //!
 //! Invariant: `runs_by_page` and `runs_by_size` hold the same runs, which are non-empty, disjoint
 //! and never adjacent.
@@ -84,7 +85,7 @@ impl Allocator {
         start_page
     }
 
-    /// Frees a run that `allocate` returned, or a part of one.
+    /// Frees pages that `allocate` returned: a whole allocation, or a part of one.
     pub(crate) fn release(&mut self, first_page: u32, page_count: u32) {
         if page_count == 0 {
             return;
@@ -134,7 +135,8 @@ mod tests {
             let mut allocations: Vec<(u32, u32)> = Vec::new();
             for (should_allocate, page_count, index) in steps {
                 if should_allocate || allocations.is_empty() {
-                    // Try the upper half first.
+                    // For even sizes, try the upper half of the pool first, to cover
+                    // `allocate_within`.
                     let upper_half_page = if page_count % 2 == 0 { allocator.allocate_within(page_count, &(128..256)) } else { None };
                     prop_assert!(upper_half_page.is_none_or(|first_page| first_page >= 128));
                     match upper_half_page.or_else(|| allocator.allocate(page_count)) {

@@ -1,5 +1,5 @@
-//! Buffers in a pool or in externally owned memory. A `Buffer` has one owner, and a `Frozen` is
-//! shared.
+//! Buffers in a pool or in externally owned memory. A `Buffer` is writable and has one owner. A
+//! `Frozen` is a read-only view of a buffer, and can be shared.
 #![allow(unsafe_code)] // Only this module creates slices over registered memory.
 
 use super::host::AdoptedMemory;
@@ -17,7 +17,8 @@ pub struct Buffer {
     bytes: usize,
 }
 
-/// A value that stays alive as long as any buffer, grant or operation uses the associated memory.
+/// An opaque guard that is dropped once no buffer, grant or operation uses the memory that it was
+/// attached to.
 pub(crate) type Keepalive = Arc<dyn Send + Sync>;
 
 /// The owner of a buffer's memory.
@@ -47,9 +48,9 @@ impl Buffer {
         }
     }
 
-    /// Creates a buffer in externally owned memory. The caller must ensure that the range is in
-    /// bounds and not accessed elsewhere, and must freeze the buffer immediately if it is not
-    /// writable.
+    /// Creates a buffer of length `bytes` at offset `start` in externally owned memory. The caller
+    /// must ensure that this range is in bounds and not accessed elsewhere. If `is_writable` is
+    /// false, the caller must freeze the buffer immediately.
     pub(super) fn from_adopted_memory(
         memory: Arc<AdoptedMemory>,
         start: usize,
@@ -114,7 +115,8 @@ impl Buffer {
         }
     }
 
-    /// Returns whether the memory is externally owned.
+    /// Returns whether the buffer is in externally owned memory ([`super::HostRegion`]) rather than
+    /// in the pool.
     pub fn is_host(&self) -> bool {
         self.adopted_memory().is_some()
     }
@@ -124,7 +126,8 @@ impl Buffer {
         matches!(self.backing, Backing::Part { .. })
     }
 
-    /// Returns the domain's pool, even for externally owned memory.
+    /// Returns the pool of the domain that this buffer belongs to, even if the buffer's memory is
+    /// externally owned.
     pub(super) fn pool(&self) -> &Arc<PagePool> {
         match &self.backing {
             Backing::Pool(pages) => pages.pool(),
@@ -177,8 +180,8 @@ impl Deref for Buffer {
     fn deref(&self) -> &[u8] {
         // SAFETY: the memory is initialised, because a new memfd is zeroed and an external owner
         // guarantees initialisation. It stays mapped while `self.backing` lives, and belongs only
-        // to this buffer. Nothing can modify it meanwhile: `&self` excludes `&mut self`, and peers
-        // can only read the memory.
+        // to this buffer. Nothing can modify it while the slice exists: `&self` excludes `&mut
+        // self`, and `shm` peers map the pool read-only.
         unsafe { std::slice::from_raw_parts(self.base_ptr(), self.bytes) }
     }
 }
@@ -262,7 +265,8 @@ impl Frozen {
         self.buffer.adopted_memory()
     }
 
-    /// Returns whether the memory is externally owned.
+    /// Returns whether the view is in externally owned memory ([`super::HostRegion`]) rather than
+    /// in the pool.
     pub fn is_host(&self) -> bool {
         self.buffer.is_host()
     }

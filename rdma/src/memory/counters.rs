@@ -9,7 +9,8 @@ pub struct HostCounters {
     pub adopted_bytes: u64,
     /// Number of memory registrations with RDMA devices since the domain was opened.
     pub registrations: u64,
-    /// Number of zero-copy transfers: device grants and device WRITEs.
+    /// Number of zero-copy transfers, in which an RDMA device accesses externally owned memory in
+    /// place. Each `verbs` grant or WRITE of such memory counts as one.
     pub device_transfers: u64,
     /// Total bytes of the zero-copy transfers.
     pub device_bytes: u64,

@@ -1,9 +1,9 @@
-//! Device memory, such as a GPU's, that a domain's peers can read and write. Only an RDMA device
-//! can access that memory. It does so through a DMA-BUF, the kernel's mechanism for sharing memory
-//! between drivers.
+//! Device memory, such as a GPU's, that a domain's peers can read and write. Transfers require an
+//! RDMA NIC, which accesses the memory through a DMA-BUF (the kernel's mechanism for sharing memory
+//! between drivers).
 //!
-//! The CPU never touches device memory, so it cannot be used as a `Buffer`. It can only be granted
-//! to a peer ([`crate::Connection::grant_device_read`]).
+//! The CPU never accesses device memory, so that memory cannot back a `Buffer`. It can only be
+//! granted to a peer ([`crate::Connection::grant_device_read`]).
 //!
 //! Invariant: as in [`super::host`], the memory's owner is dropped only after the last grant and
 //! registration have been dropped.
@@ -18,8 +18,8 @@ use std::sync::Arc;
 
 /// A range of device memory, as described by its driver.
 pub struct DeviceMemory {
-    /// Device address of the first byte. The address and `offset` must be equal modulo the page
-    /// size.
+    /// Address of the first byte in the address space of the device (such as a GPU). `address` and
+    /// `offset` must be equal modulo the page size.
     pub address: u64,
     pub bytes: usize,
     /// Whether peers may write to the memory.
@@ -27,11 +27,12 @@ pub struct DeviceMemory {
     pub dma_buf_fd: OwnedFd,
     /// Offset of the first byte in the DMA-BUF.
     pub offset: u64,
-    /// Keeps the memory allocated. Dropped once no device can access the memory.
+    /// Keeps the memory allocated. Dropped once no RDMA device can access the memory.
     pub owner: Box<dyn Any + Send + Sync>,
 }
 
-/// Device memory adopted by a domain. Clones share it.
+/// Device memory that a domain can grant to its peers (see [`Pool::adopt_device`]). Clones share
+/// the memory.
 #[derive(Clone)]
 pub struct DeviceRegion {
     memory: Arc<AdoptedMemory>,
@@ -81,8 +82,9 @@ impl DeviceRegion {
         self.memory.is_writable()
     }
 
-    /// Returns another handle to the same memory. `keepalive` is dropped once the new handle and
-    /// its grants are dropped, even if other handles still have grants.
+    /// Returns another handle to the same memory, which also holds `keepalive`. `keepalive` is
+    /// dropped once the new handle, its clones and their grants are gone, regardless of grants made
+    /// through other handles.
     pub fn with_keepalive(&self, keepalive: impl Send + Sync + 'static) -> Self {
         Self {
             memory: self.memory.clone(),

@@ -1,5 +1,5 @@
-//! Immutable memory for peers to read without this process's CPU: `shm` peers map it, and other
-//! peers get read grants.
+//! An *export* is immutable memory, separate from the pool, that peers can read directly. `shm`
+//! peers map it, and other peers access it through read grants.
 //!
 //! Invariant: each export is a memfd of its own, which is filled once and never reused. A peer that
 //! keeps its mapping therefore never sees any other data.
@@ -43,7 +43,8 @@ impl ExportBuffer {
         Ok(Self(Arc::new(create_mapping()?)))
     }
 
-    /// Makes the memory immutable, and usable for read grants on the connections of `pool`.
+    /// Makes the memory immutable. The domain that owns `pool` can then grant its peers read access
+    /// to the memory.
     pub fn freeze(self, pool: &Pool) -> Export {
         let region = pool.adopt(ReadOnlyMapping(self.0.clone()));
         // SAFETY: the only writer was `self`, which this method consumes.

@@ -11,13 +11,13 @@
 //! | granted for writing, target of a READ | yes | yes | yes |
 //! | granted for reading, source of a WRITE | no: a peer maps the pool and nothing else | yes | yes |
 //!
-//! Adopted memory is registered with a device once, on first use, in the pool's protection domain
-//! and without remote access rights. As with the pool, a peer can access the memory only through a
-//! grant, which covers an exact range, one access right and one connection.
+//! Adopted memory is registered with an RDMA device once, on first use, in the pool's protection
+//! domain and without remote access rights. As with the pool, a peer can access the memory only
+//! through a grant, which covers an exact range, one access right and one connection.
 //!
-//! Invariant: the owner is dropped after the last buffer, operation, grant, memory window and
-//! registration that uses its memory. A dropped future or a caller's timeout therefore never frees
-//! memory during a transfer.
+//! Invariant: the memory's owner (a [`HostMemory`] value) is dropped only after the last buffer,
+//! operation, grant, memory window and registration that uses the memory. A dropped future or a
+//! caller's timeout therefore never frees memory during a transfer.
 #![allow(unsafe_code)] // This module describes memory by pointer and length.
 
 use super::counters::AtomicHostCounters;
@@ -39,7 +39,8 @@ const ADOPTED_MEMORY_BASE: usize = 1 << 45;
 /// modulo this size.
 const HUGE_PAGE_BYTES: usize = 2 << 20;
 
-/// Owns a range of memory. A domain may use that memory until the owner is dropped.
+/// The owner of a range of memory outside the pool. A domain may use that memory until the owner is
+/// dropped.
 ///
 /// Dropping the owner releases the memory. The drop must not block, because it may run on any
 /// thread, while a transfer completes.
@@ -56,7 +57,7 @@ pub unsafe trait HostMemory: Send + Sync + 'static {
     fn is_writable(&self) -> bool;
 }
 
-/// The device registrations of some adopted memory.
+/// The RDMA device registrations of one `AdoptedMemory`.
 #[cfg(feature = "verbs")]
 #[derive(Default)]
 pub(crate) struct DeviceRegistrations {
@@ -91,8 +92,8 @@ pub(crate) struct AdoptedMemory {
     _owner: Box<dyn Any + Send + Sync>,
 }
 
-// SAFETY: the pointer belongs to the owner, which is `Send` and `Sync`. Access to each byte is
-// controlled by the buffer that covers it.
+// SAFETY: `start` points into the memory of `_owner`, which is `Send` and `Sync`. Access to each
+// byte is controlled by the buffer that covers it.
 unsafe impl Send for AdoptedMemory {}
 // SAFETY: as above.
 unsafe impl Sync for AdoptedMemory {}

@@ -1,8 +1,8 @@
 //! A memfd that is mapped writable once and then sealed, so that it cannot be shrunk, grown or
 //! mapped writable again.
 //!
-//! Peers of the `shm` provider map the same file; the seals keep them from truncating it or writing
-//! to it.
+//! Peers of the `shm` provider map the same file. The seals prevent peers from truncating the file
+//! or writing to it.
 #![allow(unsafe_code)] // All registered memory comes from the mmap calls here.
 
 #[cfg(feature = "verbs")]
@@ -32,7 +32,7 @@ pub(crate) struct Mapping {
 }
 
 // SAFETY: the mapping is plain memory, valid on every thread until `drop` unmaps it. Access to each
-// byte is controlled by the owner of that part (`Buffer`, `OwnControl`, `PeerControl`).
+// byte is controlled by the type that wraps it (`Buffer`, `OwnControl`, `PeerControl`).
 unsafe impl Send for Mapping {}
 // SAFETY: as above; `Mapping` itself hands out only the base address.
 unsafe impl Sync for Mapping {}
@@ -98,7 +98,8 @@ impl Mapping {
         }
         let mapping =
             Self::create_with_flags(name, bytes, MemfdFlags::HUGETLB | MemfdFlags::HUGE_2MB)?;
-        // Before Linux 5.13, a sealed hugetlb file could still be written through another mapping.
+        // Before Linux 5.13, a sealed hugetlb file could still be written through another mapping,
+        // so check that the seal works.
         if !mapping.is_sealed() {
             return Err(io::ErrorKind::Unsupported.into());
         }
@@ -109,9 +110,9 @@ impl Mapping {
         Ok(mapping)
     }
 
-    /// Faults in all pages now, so that a shortage of huge pages is reported as an error.
-    /// Otherwise, in a cgroup that allows no huge pages, the first access to a page would raise
-    /// SIGBUS. `fallocate` is not used, because it would ignore the preferred NUMA node.
+    /// Faults in all pages now, so that a shortage of huge pages is reported as an error. Without
+    /// this step, the first access to a page would raise SIGBUS in a cgroup that allows no huge
+    /// pages. `fallocate` is not used, because it would ignore the preferred NUMA node.
     #[cfg(feature = "verbs")]
     fn populate(&self) -> io::Result<()> {
         // SAFETY: the range is this mapping, and the advice changes no contents.
@@ -198,8 +199,8 @@ impl Mapping {
         let mask_bits = node_mask.len() * 64 + 1;
         debug_assert!(range.end <= self.bytes);
         let start = self.base.as_ptr().wrapping_add(range.start);
-        // SAFETY: the range is inside this mapping, the mask has the stated length, and a policy
-        // changes no contents.
+        // SAFETY: the range is inside this mapping, `mask_bits` describes `node_mask`, and setting
+        // a NUMA policy does not change the memory's contents.
         let result = unsafe {
             libc::syscall(
                 libc::SYS_mbind,

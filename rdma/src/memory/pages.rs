@@ -1,5 +1,5 @@
-//! A pool's pages. Requests for pages are served in FIFO order. An allocation is called a *lease*,
-//! and lasts until it is dropped.
+//! Page allocation for a pool, with a FIFO queue of waiting requests. An allocation is called a
+//! *lease*. It has no time limit, and lasts until it is dropped.
 //!
 //! The queue is deliberately fair: a waiting request for many pages is served before later, smaller
 //! requests, so that the large request cannot starve.
@@ -20,7 +20,7 @@ use std::sync::{Arc, OnceLock};
 use thiserror::Error;
 use tokio::sync::oneshot;
 
-/// Maximum number of waiting leases per pool.
+/// Maximum number of allocation requests that can wait for memory in one pool.
 const WAITERS_MAX: usize = 65_536;
 
 /// Failure to lease a buffer.
@@ -31,7 +31,7 @@ pub enum LeaseError {
         "requested {bytes} bytes, but the fabric memory pool has only {capacity_bytes} bytes in total"
     )]
     LargerThanPool { bytes: usize, capacity_bytes: usize },
-    /// Too many leases are already waiting.
+    /// Too many allocation requests are already waiting for memory.
     #[error("too many requests are waiting for memory from the fabric memory pool")]
     Overloaded,
 }
@@ -130,8 +130,8 @@ impl PagePool {
         }))
     }
 
-    /// Leases `page_count` pages if they are free and no other lease is waiting. Prefers the NUMA
-    /// node `numa_node`, or else the calling thread's node.
+    /// Leases `page_count` pages if they are free and no other request is waiting. Prefers pages on
+    /// `numa_node`, or on the calling thread's NUMA node if `numa_node` is `None`.
     pub(super) fn try_lease(
         self: &Arc<Self>,
         page_count: u32,
@@ -225,7 +225,7 @@ impl PagePool {
         self.state.lock().allocator.free_pages()
     }
 
-    /// Returns whether any lease is waiting.
+    /// Returns whether any allocation request is waiting for memory.
     pub(super) fn has_waiters(&self) -> bool {
         self.has_waiters.load(Ordering::Acquire)
     }
@@ -233,7 +233,7 @@ impl PagePool {
     /// Sets the callback that runs when the pool is short of memory. The callback may release the
     /// buffers of completed operations. It can be set only once.
     pub(super) fn set_reclaim_callback(&self, callback: impl Fn() + Send + Sync + 'static) {
-        // Cannot fail, since a pool belongs to a single domain.
+        // `set` cannot fail: only the pool's one domain calls this method, and only once.
         let _ = self.reclaim_callback.set(Box::new(callback));
     }
 
@@ -286,8 +286,8 @@ impl PagePool {
     }
 }
 
-/// Sends each waiter its pages. The caller must not hold the state lock, because dropping a
-/// cancelled waiter's pages takes that lock.
+/// Sends each waiter its pages. The caller must not hold the state lock: if a waiter was cancelled,
+/// its pages are dropped here, and dropping them takes that lock.
 fn send_pages_to_waiters(served_waiters: Vec<(oneshot::Sender<Pages>, Pages)>) {
     for (sender, pages) in served_waiters {
         drop(sender.send(pages));

@@ -8,10 +8,11 @@ use std::sync::Arc;
 /// A buffer whose ranges are handed out as buffers of their own. Each part keeps the whole
 /// buffer's memory alive.
 ///
-/// Grants of parts replace a grant of the whole buffer, so [`super::HostCounters`] does not count
-/// them again.
+/// [`super::HostCounters`] does not count grants of parts. They replace a grant of the whole
+/// buffer, which has already been counted.
 pub struct BufferParts {
-    /// Never dereferenced while it is shared, because the parts own its bytes.
+    /// Keeps the memory alive. Its bytes are never accessed through this field, because the parts
+    /// own them.
     whole_buffer: Arc<Buffer>,
     /// Start and end of each part that was handed out.
     taken_ranges: BTreeMap<usize, usize>,

@@ -116,7 +116,7 @@ impl Pool {
         self.shared.free_page_count() as usize * PAGE_BYTES
     }
 
-    /// Returns whether any lease is waiting.
+    /// Returns whether any allocation request is waiting for memory.
     pub(crate) fn has_waiters(&self) -> bool {
         self.shared.has_waiters()
     }

@@ -1,5 +1,5 @@
 //! Buffers in externally owned memory ([`super::host`]).
-#![allow(unsafe_code)] // Only callers know what else accesses their memory.
+#![allow(unsafe_code)] // `buffer` and `frozen` are unsafe: only callers can rule out aliasing.
 
 use super::buffer::{Buffer, Frozen, Keepalive};
 use super::counters::HostCounters;
@@ -10,7 +10,8 @@ use std::ops::Range;
 use std::ptr::NonNull;
 use std::sync::Arc;
 
-/// A [`HostMemory`] adopted by a domain. Clones share it.
+/// Externally owned memory ([`HostMemory`]) that a domain can use in place; see [`Pool::adopt`].
+/// Clones share the memory.
 #[derive(Clone)]
 pub struct HostRegion {
     memory: Arc<AdoptedMemory>,
@@ -32,7 +33,8 @@ impl Pool {
     pub fn adopt_bytes(&self, bytes: Box<[u8]>) -> Buffer {
         let len = bytes.len();
         let region = self.adopt(LeakedBox(NonNull::from(Box::leak(bytes))));
-        // This is the region's only buffer, and the box owned the memory exclusively.
+        // The range is not accessed elsewhere: this is the region's only buffer, and the box owned
+        // the memory exclusively.
         Buffer::from_adopted_memory(region.memory, 0, len, true, None)
     }
 
@@ -57,8 +59,8 @@ impl HostRegion {
         self.memory.start()
     }
 
-    /// Returns another handle to the same memory. `keepalive` is dropped once that handle and the
-    /// buffers created from it are gone.
+    /// Returns another handle to the same memory, which also holds `keepalive`. `keepalive` is
+    /// dropped once that handle and the buffers created from it are gone.
     pub fn holding(&self, keepalive: impl Send + Sync + 'static) -> Self {
         Self {
             memory: self.memory.clone(),
@@ -77,8 +79,9 @@ impl HostRegion {
     /// # Safety
     ///
     /// Nothing else may access these bytes until the buffer, and everything made from it, is
-    /// dropped. If the caller cannot prevent such access, the bytes have unspecified values. This
-    /// crate's memory management never depends on their values.
+    /// dropped. If something does access them (for example, application code that the caller cannot
+    /// control), the bytes have unspecified values. This crate's memory management never depends on
+    /// their values.
     pub unsafe fn buffer(&self, range: Range<usize>) -> Option<Buffer> {
         let bytes = self
             .checked_len(&range)
@@ -126,7 +129,7 @@ impl fmt::Debug for HostRegion {
     }
 }
 
-/// A leaked box, which is freed on drop.
+/// Owns the allocation of a `Box` through a raw pointer, and frees it on drop.
 struct LeakedBox(NonNull<[u8]>);
 
 // SAFETY: a `LeakedBox` owns its bytes, as the box did.

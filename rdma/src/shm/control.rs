@@ -12,7 +12,8 @@
 //! 4096 ring        RING_BYTES, indexed by position modulo RING_BYTES
 //! ```
 //!
-//! Each word has its own cache line. There is no consumer index: a ring entry is free once its
+//! The first column is the byte offset, and each word has its own cache line. The *reactor* is the
+//! task that serves the connection. The ring has no consumer index: a ring entry is free once its
 //! operation has completed.
 
 use super::peer::PeerMapping;
@@ -21,7 +22,8 @@ use std::io;
 use std::os::fd::BorrowedFd;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Ring size: enough for three maximum-size messages, or a full send queue of other descriptors.
+/// Size of the descriptor ring: enough for three maximum-size messages, or a full send queue of
+/// READs and WRITEs.
 pub(super) const RING_BYTES: u64 = 64 << 10;
 /// Size of a control block.
 pub(super) const CONTROL_BYTES: usize = RING_OFFSET + RING_BYTES as usize;
@@ -79,8 +81,8 @@ impl OwnControl {
         let (head, tail) = bytes.split_at(bytes.len().min(RING_BYTES as usize - start));
         for (ring_offset, part) in [(start, head), (0, &tail[..tail.len().min(start)])] {
             // SAFETY: the split ensures `ring_offset + part.len() <= RING_BYTES`, so the
-            // destination lies in this end's mapping. No Rust reference to ring bytes exists
-            // anywhere (the peer copies them out with raw pointers).
+            // destination lies in this end's mapping. Neither process holds a Rust reference to the
+            // ring's bytes (the peer copies them out through raw pointers).
             unsafe {
                 let destination = self.mapping.base().as_ptr().add(RING_OFFSET + ring_offset);
                 std::ptr::copy_nonoverlapping(part.as_ptr(), destination, part.len());
@@ -118,8 +120,8 @@ impl PeerControl {
             .load(Ordering::Acquire)
     }
 
-    /// Copies bytes out of the ring. Each byte is read only once, since the peer may change it at
-    /// any time.
+    /// Copies bytes out of the ring. The peer may change the ring at any time, so callers must
+    /// validate and use the copy, and never read the same bytes again.
     pub(super) fn read_ring(&self, position: u64, buffer: &mut [u8]) {
         let start = position % RING_BYTES;
         let (head, tail) = buffer.split_at_mut(buffer.len().min((RING_BYTES - start) as usize));

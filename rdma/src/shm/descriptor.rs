@@ -1,5 +1,5 @@
-//! Ring descriptors: 40 bytes, little-endian. A SEND's message follows its descriptor, padded to 8
-//! bytes.
+//! Descriptors: the ring entries that describe a posted WRITE, READ or SEND to the peer. Each is 40
+//! bytes, little-endian. A SEND's message follows its descriptor, padded to a multiple of 8 bytes.
 //!
 //! ```text
 //! 0 kind   1 flags (bit 0: has immediate)   2..4 zero   4..8 bytes   8..16 key

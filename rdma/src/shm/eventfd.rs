@@ -40,7 +40,7 @@ impl WakeEvent {
 /// Wakes the reactor of the other end.
 pub(super) struct Doorbell {
     event: OwnedFd,
-    /// The peer's `Sleeping` value when the doorbell was last rung.
+    /// The peer's sleep counter (`ControlWord::Sleeping`) when this end last woke the peer.
     last_sleep_count: AtomicU64,
 }
 
@@ -52,7 +52,7 @@ impl Doorbell {
         }
     }
 
-    /// Wakes the peer if it is asleep, at most once per sleep.
+    /// Wakes the peer if it is asleep (its sleep counter is odd), at most once per sleep.
     ///
     /// No wake-up is lost. This end publishes new work, executes a memory fence, and then loads the
     /// peer's sleep counter. The peer stores its sleep counter, executes a memory fence, and then

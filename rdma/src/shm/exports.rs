@@ -1,6 +1,6 @@
-//! Passes an [`Export`] to the peer: its memfd travels over the connection's socket, attached to an
-//! 8-byte token. The sender then refers to the token in a regular message. The descriptor always
-//! arrives before that message.
+//! Passes an [`Export`] to the peer. The export's memfd is sent over the connection's Unix socket,
+//! together with a random 8-byte token. The sender then refers to the export by that token in a
+//! SEND. The file descriptor always arrives before that SEND.
 
 use super::ShmLink;
 use super::peer::PeerMapping;
@@ -12,7 +12,8 @@ use std::io::{self, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::os::fd::AsFd;
 
-/// Maximum number of descriptors that wait to be mapped. Beyond that, the oldest is closed.
+/// Maximum number of received exports that have not been mapped yet. When another arrives, the
+/// oldest one's file descriptor is closed.
 const UNCLAIMED_EXPORTS_MAX: usize = 64;
 
 impl ShmLink {
@@ -22,13 +23,15 @@ impl ShmLink {
         Ok(token)
     }
 
-    /// Reads one token from the socket without waiting, and keeps its descriptor if this end
-    /// accepts exports. Returns 0 if the peer has closed the socket.
+    /// Reads one token from the socket without waiting, and stores its file descriptor if this end
+    /// accepts exports. Returns the number of bytes read, which is 0 if the peer has closed the
+    /// socket.
     pub(super) fn receive_export(&self) -> io::Result<usize> {
         let mut token = [0; size_of::<u64>()];
         let mut cmsg_buffer = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
         let mut ancillary_data = RecvAncillaryBuffer::new(&mut cmsg_buffer);
-        // Lock before reading, so that a descriptor is always in the socket or in the list.
+        // Lock before reading. Otherwise `map_export` could miss a file descriptor that has left
+        // the socket but is not yet in `received_exports`.
         let mut received_exports = self.received_exports.lock();
         let result = recvmsg(
             &self.socket,

@@ -1,5 +1,6 @@
-//! The initiator side: writes descriptors to this end's ring, and reads completions from the peer's
-//! counters. This code runs on whichever thread posts an operation or waits for one.
+//! The posting side of `shm` operations: writes descriptors to this end's ring, and reads
+//! completions from the peer's control block. This code runs on whichever thread posts an operation
+//! or waits for one.
 
 use super::ShmLink;
 use super::control::{ControlWord, RING_BYTES};
@@ -9,7 +10,7 @@ use crate::engine::send_queue::{Completer, Operation, PendingOperation, SendStat
 use crate::{ConnectionError, OperationError};
 use std::sync::atomic::{Ordering, fence};
 
-/// Producer state of this end's ring. Locked only while the send queue is locked.
+/// Producer state of this end's ring. Take its lock only while holding the send queue's lock.
 #[derive(Default)]
 pub(super) struct RingProducer {
     /// Total bytes ever written to the ring.
@@ -24,9 +25,10 @@ pub(super) struct RingProducer {
 }
 
 impl ShmLink {
-    /// Posts a chain to the ring, or to the backlog if the ring is full. If the ring or the pool is
-    /// out of space, also asks the peer to wake this end on completion, so that the space is freed
-    /// promptly.
+    /// Posts a chain of operations to the ring, and returns the last one's sequence number.
+    /// Operations that do not fit stay in the send queue (the *backlog*). If the ring or the pool
+    /// is out of space, also asks the peer to wake this end on completion, so that the space is
+    /// freed promptly.
     pub(crate) fn post(
         &self,
         chain: impl Iterator<Item = (Operation, Completer)>,
@@ -70,7 +72,8 @@ impl ShmLink {
 
     /// Processes the operations that the peer has completed or rejected.
     pub(super) fn reap_completions(&self) {
-        // Load the status first: once it is set, the completed count is final.
+        // Load the error status first: once the peer has set it, the peer's completed count is
+        // final.
         let status = self.peer_control.load(ControlWord::Status);
         let completed_count = self.peer_control.load(ControlWord::Completed);
         let (reap_result, should_wake_peer) = {
@@ -101,8 +104,8 @@ impl ShmLink {
         }
     }
 
-    /// Completes operations up to `completed_count`, copying the data of READs from the peer's
-    /// pool. Returns the number of operations completed.
+    /// Completes the operations with sequence numbers up to and including `completed_count`,
+    /// copying the data of READs from the peer's pool. Returns the number of operations completed.
     fn complete_through(
         &self,
         state: &mut SendState,

@@ -1,9 +1,10 @@
-//! The `shm` provider: connects processes on one host through shared memory that each end exports
-//! read-only.
+//! The `shm` provider: connects processes on one host through shared memory. Each end can write
+//! only its own memory, and maps the other end's read-only.
 //!
-//! Each end exports one **control block** ([`control`]) per connection. The block holds a ring of
+//! Each end shares one **control block** ([`control`]) per connection. The block holds a ring of
 //! descriptors for the operations that this end has posted, and counters of the peer's operations
-//! that this end has executed. Each end also exports its **pool**, which all its connections share.
+//! that this end has executed. Each end also shares its **pool**, which is the same for all its
+//! connections.
 //!
 //! The peer maps the control block and the pool read-only, from sealed memfds, so neither end can
 //! modify or truncate memory that the other relies on. The file descriptors are passed over a Unix
@@ -20,13 +21,14 @@
 //!
 //! Limits: a peer can *read* the whole pool, not only granted ranges. Peers of one pool must trust
 //! each other with its contents, so an external client gets its own domain. A hostile peer can also
-//! block this end's writes to the shared eventfd.
+//! make this end block when it writes to the eventfd that wakes the peer.
 //!
 //! Peer memory is never read twice: a descriptor is copied out, then validated, then used. A peer
 //! that changes its memory meanwhile harms only itself.
 //!
-//! An eventfd is signalled only if the other end has announced that it is sleeping, and at most
-//! once per sleep. A completion signals the eventfd only if the completion is awaited.
+//! Each end wakes the other through an eventfd, but only if the other end has announced that it is
+//! sleeping, and at most once per sleep. A completion causes a wake-up only if the initiator has
+//! asked for one.
 //!
 //! Invariant: memory that the peer may be copying from is not reused until the operation completes,
 //! the peer reports that it has stopped, or the peer is dead.
@@ -70,9 +72,11 @@ pub(crate) struct ShmLink {
     wake_event: WakeEvent,
     /// Wakes the peer's reactor.
     doorbell: Doorbell,
-    /// Carries exports, and detects the peer's hangup.
+    /// The Unix socket to the peer. It carries the file descriptors of exports, and closes when the
+    /// peer exits.
     socket: UnixStream,
-    /// Exports that wait to be mapped, by token. `None` at the accepting end, which takes none.
+    /// The tokens and memfds of received exports that have not been mapped yet. `None` at the end
+    /// that accepted the connection, which discards any exports.
     received_exports: Mutex<Option<VecDeque<(u64, OwnedFd)>>>,
     ring: Mutex<RingProducer>,
     /// Number of this end's operations whose completions have been processed.
@@ -136,8 +140,8 @@ impl ShmLink {
 }
 
 impl Drop for ShmLink {
-    /// The reactor normally empties the quarantine. If the runtime shut down first, a live peer may
-    /// still be copying, so the buffers are leaked.
+    /// The reactor normally frees the buffers in `quarantine`. If the runtime shut down before it
+    /// could, a live peer may still be copying from them, so they are leaked.
     fn drop(&mut self) {
         let quarantined_operations = std::mem::take(self.quarantine.get_mut());
         if !quarantined_operations.is_empty()

@@ -1,5 +1,5 @@
-//! A read-only mapping of a peer's memory. A pool is accessed by bounds-checked copies, never by
-//! reference.
+//! A read-only mapping of a peer's memory. The peer may write to its pool at any time, so the pool
+//! is read only through bounds-checked copies, never through a Rust reference.
 
 use crate::memory::REQUIRED_SEALS;
 use bytes::Bytes;
@@ -11,14 +11,14 @@ use std::io;
 use std::os::fd::BorrowedFd;
 use std::ptr::{NonNull, null_mut};
 
-/// `f_type` of a memfd backed by normal pages. A hugetlb memfd is rejected, because accessing it
-/// can fault if huge pages run out.
+/// The `statfs` file system type of a memfd backed by normal pages. A hugetlb memfd is rejected,
+/// because accessing it can raise SIGBUS if huge pages run out.
 const TMPFS_MAGIC: i128 = 0x0102_1994;
-/// Pages that have been read count toward this process's resident set, so they are released once
-/// they exceed this size. Peers reuse their buffers, so a steady load usually stays below the limit
-/// and causes no page faults.
+/// Limit on the resident size of one mapping. Peer pages that this process has read count toward
+/// its resident set, so all of them are released once they exceed this size. Peers reuse their
+/// buffers, so a steady load usually stays below the limit and causes no page faults.
 const RESIDENT_BYTES_MAX: usize = 16 << 20;
-/// The amount that the kernel maps per fault (`fault_around_bytes`).
+/// Number of bytes that the kernel maps per page fault (`fault_around_bytes`).
 const GRANULE_BYTES: usize = 64 << 10;
 
 pub(super) struct PeerMapping {
@@ -35,8 +35,8 @@ unsafe impl Send for PeerMapping {}
 unsafe impl Sync for PeerMapping {}
 
 impl PeerMapping {
-    /// Maps a memfd, after checking that it is exactly `bytes` bytes long and is sealed and backed
-    /// by normal pages, so that accessing it cannot raise SIGBUS.
+    /// Maps a memfd after checking that it is exactly `bytes` long, sealed, and backed by normal
+    /// pages. These checks ensure that accessing the mapping cannot raise SIGBUS.
     pub(super) fn map(file: BorrowedFd<'_>, bytes: usize) -> io::Result<Self> {
         let invalid_data = |reason| io::Error::new(io::ErrorKind::InvalidData, reason);
         if bytes == 0 || i128::from(fstat(file)?.st_size) != bytes as i128 {
@@ -107,7 +107,8 @@ impl PeerMapping {
         true
     }
 
-    /// Returns the bytes of an export. Maps all pages now, so that reads do not fault.
+    /// Converts the mapping of an export (memory that the peer no longer modifies) into `Bytes`.
+    /// Faults in all pages now, so that later reads do not.
     pub(super) fn into_immutable_bytes(self) -> Bytes {
         let advice = Advice::LinuxPopulateRead;
         // SAFETY: the range is this mapping, and the advice changes no contents.
@@ -133,8 +134,8 @@ struct ExportMapping(PeerMapping);
 impl AsRef<[u8]> for ExportMapping {
     fn as_ref(&self) -> &[u8] {
         // SAFETY: the mapping lives as long as `self`, and is sealed against shrinking and against
-        // new writers. Its creator, an authenticated peer, never writes to an export that it has
-        // sent.
+        // new writers. The authenticated peer that created the export never writes to it after
+        // sending it.
         unsafe { std::slice::from_raw_parts(self.0.base.as_ptr(), self.0.bytes) }
     }
 }

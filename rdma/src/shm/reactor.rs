@@ -1,8 +1,8 @@
 //! The reactor: one task per connection that executes the operations in the peer's ring, processes
 //! this end's completions, and sleeps when idle.
 //!
-//! Invariant: the `Closed` word becomes `STOPPED` only once this end no longer copies from the
-//! peer's memory.
+//! Invariant: the `Closed` word of this end's control block becomes `STOPPED` only once this end no
+//! longer copies from the peer's memory.
 
 use super::ShmLink;
 use super::control::{CLOSING, ControlWord, RING_BYTES, STOPPED};
@@ -18,12 +18,13 @@ use std::sync::atomic::{Ordering, fence};
 use std::time::Instant;
 use tokio::io::Interest;
 
-/// Number of bytes to copy before the task notifies the peer of its completions and yields.
+/// Number of bytes to copy before the task notifies the peer of completed operations and yields to
+/// the runtime.
 const BYTES_PER_YIELD: usize = 512 << 10;
 /// Each operation counts as this many extra bytes toward `BYTES_PER_YIELD`, so that the task also
 /// yields during a series of empty operations.
 const OPERATION_COST_BYTES: usize = 4 << 10;
-/// Number of spin polls between yields.
+/// Number of checks for work between yields to the runtime while spinning.
 const POLLS_PER_YIELD: u32 = 8;
 
 pub(super) async fn run(link: Arc<ShmLink>) {
@@ -43,9 +44,11 @@ struct Reactor<'a> {
     completed_count: u64,
     /// The value of `completed_count` when `notify_peer` last ran.
     notified_count: u64,
-    /// The source memory of READs that the peer may still be copying, oldest first.
+    /// Local memory that the peer's READs may still be copying from, oldest first. These references
+    /// keep it from being reused.
     pinned_sources: VecDeque<Frozen>,
-    /// Number of READ sources that have been released.
+    /// Total number of entries removed from `pinned_sources`, for comparison with the peer's
+    /// `ReadsDone` counter.
     unpinned_count: u64,
     sleep_count: u64,
     bytes_since_yield: usize,
@@ -100,8 +103,8 @@ impl<'a> Reactor<'a> {
             link.fail(ConnectionError::PeerGone, OperationError::RetryExceeded);
         }
         // Another thread may still be in `fail`. Until that call finishes, a READ may be copying
-        // from the peer's memory. `fail` sets the `Closed` word last, so test that word instead of
-        // the error state.
+        // from the peer's memory. `fail` sets the `Closed` word only after such copies have ended,
+        // so test that word instead of the queue pair's error state.
         link.own_control.load(ControlWord::Closed) >= CLOSING
     }
 
@@ -235,7 +238,7 @@ impl<'a> Reactor<'a> {
     }
 
     /// Waits for space in the receive queue. Keeps processing this end's completions meanwhile,
-    /// since the queue's consumer may be waiting for a completion.
+    /// since the application may be waiting for one before it drains the receive queue.
     async fn wait_for_receive_queue_space(&mut self) -> Result<(), OperationError> {
         let link = self.link;
         if link.queue_pair.receive_queue.has_space() {
@@ -264,8 +267,8 @@ impl<'a> Reactor<'a> {
         }
     }
 
-    /// Wakes the peer if it is asleep and one of the operations that it awaits has completed since
-    /// the last call.
+    /// Wakes the peer if it is asleep and an operation that it waits for has completed since the
+    /// previous call to this method.
     fn notify_peer(&mut self) {
         if self.completed_count == self.notified_count {
             return;
@@ -277,7 +280,7 @@ impl<'a> Reactor<'a> {
         self.notified_count = self.completed_count;
     }
 
-    /// Releases the READ sources that the peer has copied.
+    /// Releases the memory of the READs that the peer has finished copying.
     fn unpin_finished_reads(&mut self) {
         let reads_done = self.link.peer_control.load(ControlWord::ReadsDone);
         while self.unpinned_count < reads_done && self.pinned_sources.pop_front().is_some() {
@@ -342,8 +345,8 @@ impl<'a> Reactor<'a> {
     async fn stop(&mut self) {
         let link = self.link;
         link.own_control.store(ControlWord::Closed, STOPPED);
-        // Only a few more wake-ups are needed. From here on, ring the doorbell unconditionally, and
-        // stop announcing sleeps in the control block.
+        // Shutdown takes only a few wake-ups, so it skips the `Sleeping` word: both ends signal the
+        // other's eventfd unconditionally.
         link.doorbell.ring_unconditionally();
         while !self.is_peer_gone && link.peer_control.load(ControlWord::Closed) != STOPPED {
             tokio::select! {
@@ -357,8 +360,8 @@ impl<'a> Reactor<'a> {
 }
 
 /// Resolves when the peer has died or dropped the connection. The kernel closes a dead process's
-/// socket only after unmapping its memory, so the peer can no longer be copying. Meanwhile,
-/// receives the peer's exports.
+/// socket only after unmapping its memory, so by then the peer can no longer be copying from this
+/// end's pool. While waiting, also receives any exports that the peer sends over the socket.
 async fn wait_for_hangup(link: &ShmLink) {
     loop {
         if link.socket.readable().await.is_err() {

@@ -1,5 +1,5 @@
-//! Connection setup over a Unix socket: after the handshake, each end sends the other three file
-//! descriptors.
+//! Connection setup over a Unix socket. After the handshake, each end sends three file descriptors
+//! to the other.
 
 use super::control::{OwnControl, PeerControl};
 use super::eventfd::{Doorbell, WakeEvent};
@@ -24,14 +24,14 @@ use tokio::net::UnixListener;
 
 /// Number of file descriptors that each end sends: control block, pool and eventfd.
 const EXPORTED_FD_COUNT: usize = 3;
-/// Capacity of the control message buffer, in file descriptors. It is larger than
-/// `EXPORTED_FD_COUNT`, so that excess descriptors can be detected.
+/// Number of file descriptors that the ancillary data buffer of `recvmsg` can hold. It exceeds
+/// `EXPORTED_FD_COUNT`, so that a peer that sends too many is detected.
 const RECEIVED_FDS_MAX: usize = 8;
 
 /// Unvalidated file descriptors received from a peer.
 pub(crate) struct ExportedFds(Vec<OwnedFd>);
 
-/// The file descriptors that a peer exported, validated and mapped.
+/// The peer's control block, pool and eventfd, after its memfds have been validated and mapped.
 pub(super) struct PeerResources {
     pub(super) control: PeerControl,
     pub(super) pool: PeerMapping,
@@ -197,8 +197,8 @@ fn map_exported_fds(
     })
 }
 
-/// Sends a short message with the file descriptors attached to its first byte. The kernel sends so
-/// few bytes entirely or not at all.
+/// Sends a short message with the file descriptors attached to its first byte. The kernel never
+/// splits a message this short, so a partial send is treated as an error.
 pub(super) async fn send_with_fds(
     socket: &UnixStream,
     bytes: &[u8],

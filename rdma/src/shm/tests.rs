@@ -1,5 +1,6 @@
 //! Tests with a malicious peer, whose control block, ring and pool hold arbitrary, changing data.
-//! The link may fail, but it must not panic, hang, leak memory or write without a grant.
+//! The connection may fail, but the honest end must not panic, hang, leak memory or allow a write
+//! without a grant.
 #![cfg(test)]
 
 use super::control::{CONTROL_BYTES, ControlWord, OwnControl, RING_BYTES, STOPPED};
@@ -26,7 +27,8 @@ const CONTROL_WORDS: [ControlWord; 7] = [
     ControlWord::Closed,
 ];
 
-/// A real link whose peer side the test controls.
+/// A connection under test. `link` and `connection` are the honest end. The test acts as the peer
+/// through `control` and `socket`.
 struct MaliciousPeer {
     link: Arc<ShmLink>,
     connection: Connection,
@@ -212,7 +214,8 @@ async fn each_protocol_violation_yields_the_expected_error() {
     assert_eq!(CONTROL_BYTES, 4096 + RING_BYTES as usize);
 }
 
-/// A source outside the initiator's pool is rejected, even with a valid grant.
+/// A WRITE whose source range lies outside the initiator's pool is rejected, even with a valid
+/// grant.
 #[tokio::test]
 async fn source_beyond_pool_is_rejected() {
     let pool = Pool::create("test", 8192).unwrap();
@@ -255,7 +258,7 @@ async fn source_beyond_pool_is_rejected() {
     }
 }
 
-/// The buffer of a failed WRITE stays quarantined until the peer reports that it has stopped.
+/// The buffer of a failed WRITE is not freed until the peer reports that it has stopped copying.
 #[tokio::test]
 async fn quarantine_lasts_until_the_peer_has_stopped() {
     let pool = Pool::create("test", 4096).unwrap();
@@ -285,8 +288,8 @@ async fn quarantine_lasts_until_the_peer_has_stopped() {
     assert_eq!(pool.free_bytes(), 4096);
 }
 
-/// Counters that decrease must not count as pending work: the reactor sleeps, and the link stays
-/// connected.
+/// If the peer decreases its counters, that must not count as pending work: the reactor sleeps, and
+/// the connection stays open.
 #[tokio::test]
 async fn decreasing_counters_do_not_cause_busy_loop() {
     let pool = Pool::create("test", 8192).unwrap();

@@ -5,7 +5,8 @@
 //! 16..24 key   24..32 address   32..36 immediate data or error code   36..40 zero
 //! ```
 //!
-//! Requests are numbered from 1 in each direction; a response carries its request's number.
+//! Requests are numbered from 1 in each direction. A response carries the sequence number of its
+//! request.
 
 /// Size of an encoded header.
 pub(crate) const HEADER_BYTES: usize = 40;
@@ -21,7 +22,7 @@ pub(crate) enum Frame {
         bytes: u32,
         immediate: Option<u32>,
     },
-    /// Request: respond with the bytes of the granted range.
+    /// Request: the receiver must respond with the contents of the granted range.
     Read {
         sequence: u64,
         key: u64,
@@ -30,11 +31,12 @@ pub(crate) enum Frame {
     },
     /// Request: a message of `bytes` bytes follows.
     Send { sequence: u64, bytes: u32 },
-    /// Response: all requests up to this one were executed.
+    /// Response: all requests up to and including `sequence` were executed.
     Ack { sequence: u64 },
     /// Response to a READ, followed by its data. All earlier requests were executed.
     ReadData { sequence: u64, bytes: u32 },
-    /// Response: this request failed, and all earlier ones were executed. Always the last frame.
+    /// Response: request `sequence` failed, and all earlier ones were executed. Always the last
+    /// frame.
     Reject { sequence: u64, code: u32 },
     /// Orderly close. Always the last frame.
     Bye,

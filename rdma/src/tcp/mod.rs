@@ -1,10 +1,10 @@
 //! The `tcp` provider: the fabric over a TCP stream, for hosts without a common RDMA device.
 //!
 //! A stream carries frames in both directions ([`frame`]): this end's requests, interleaved with
-//! its responses to the peer's requests. The responder checks each request against its grants (the
-//! memory ranges that the peer may access) before it accepts any payload. It then receives the
-//! payload directly into the granted memory. Executed requests are acknowledged in order and in
-//! batches.
+//! its responses to the peer's requests. The end that receives a request checks it against the
+//! connection's grants (the memory ranges that the peer may access) before accepting any payload.
+//! That end then reads the payload directly into the granted memory. Executed requests are
+//! acknowledged in order and in batches.
 //!
 //! Limits: an incoming WRITE cannot be interrupted while `read(2)` fills the granted memory, so
 //! sealing (revoking) a grant may block for one system call. An unresponsive peer is detected only
@@ -55,7 +55,8 @@ pub(crate) struct TcpLink {
 }
 
 impl TcpLink {
-    /// Starts the connection's reader and writer. `channel` is set if the connection is encrypted.
+    /// Starts the connection's reader and writer. `channel` holds the encryption state, or is
+    /// `None` for a plaintext connection.
     fn start(queue_pair: QueuePair, stream: TcpStream, channel: Option<Channel>) -> Arc<Self> {
         let (sealer, opener) = channel
             .map(|channel| (channel.sealer, channel.opener))
@@ -76,7 +77,7 @@ impl TcpLink {
     }
 
     /// Queues the frames for a chain of operations, in order, and writes as much as the socket
-    /// accepts immediately.
+    /// accepts without blocking. Returns the last operation's sequence number.
     pub(crate) fn post(
         &self,
         chain: impl Iterator<Item = (Operation, Completer)>,
@@ -107,8 +108,8 @@ impl TcpLink {
         oldest_operation_error: OperationError,
         final_frame: Option<Frame>,
     ) {
-        // A TCP peer never reads this process's memory, so the buffers can be freed immediately.
-        // Only the payload of a partly written frame stays alive, in the outbox.
+        // A TCP peer never reads this process's memory, so the buffers can be freed immediately. If
+        // a frame is only partly written, the outbox keeps its payload alive.
         if let Some(pending_operations) = self.queue_pair.fail(reason, oldest_operation_error) {
             drop(pending_operations);
             self.outbox.finish(final_frame.unwrap_or(Frame::Bye));

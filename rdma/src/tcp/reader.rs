@@ -22,7 +22,7 @@ use tokio::time::timeout;
 /// Size of the read-ahead buffer: enough for a 4 KiB payload with its frame header, and for most
 /// messages.
 const READ_BUFFER_BYTES: usize = 16 << 10;
-/// Bytes read between yields.
+/// Number of bytes to read before the task yields to the runtime.
 const BYTES_PER_YIELD: usize = 2 << 20;
 /// Each frame counts as this many extra bytes toward `BYTES_PER_YIELD`, so that the task also
 /// yields during a series of small frames.
@@ -45,11 +45,13 @@ enum StopReason {
     LocalFailure,
     /// The peer rejected one of this end's operations, or sent an invalid response.
     RejectedByPeer(OperationError),
-    /// This end rejects the peer's request with this sequence number.
+    /// This end rejects a request from the peer. Holds the request's sequence number and the error
+    /// to report.
     RejectRequest(u64, OperationError),
 }
 
-/// Reads and handles frames until the connection ends. `opener` is set if the stream is encrypted.
+/// Reads and handles frames until the connection ends. `opener` decrypts the stream, and is `None`
+/// for a plaintext connection.
 pub(super) async fn run(link: &TcpLink, opener: Option<Opener>) {
     let mut reader = Reader::new(link, opener);
     let reason = loop {
@@ -80,7 +82,8 @@ pub(super) async fn run(link: &TcpLink, opener: Option<Opener>) {
             );
         }
     }
-    // If this times out, the peer has kept its side open; the stream is then closed abruptly.
+    // If this times out, the peer has kept its side open. Closing the socket may then reset the
+    // connection.
     let _ = timeout(DRAIN_TIMEOUT.scaled(), reader.drain()).await;
 }
 
@@ -147,7 +150,8 @@ impl<'a> Reader<'a> {
                 self.check_sequence(sequence)?;
                 let source = self.link.queue_pair.grants.begin_read(key, address, bytes);
                 let source = source.map_err(|error| StopReason::RejectRequest(sequence, error))?;
-                // The response also acknowledges this request and all earlier ones.
+                // The `ReadData` frame also acknowledges this request and all earlier ones, so no
+                // `Ack` is needed.
                 (self.last_executed_sequence, self.last_acknowledged_sequence) =
                     (sequence, sequence);
                 self.link
@@ -248,7 +252,8 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// Receives a payload into granted memory, and fails if the grant ends meanwhile.
+    /// Receives a WRITE's payload into granted memory. Fails if the grant expires or is revoked
+    /// meanwhile.
     async fn receive_into_grant(
         &mut self,
         sequence: u64,
@@ -330,8 +335,8 @@ impl<'a> Reader<'a> {
             .await
     }
 
-    /// Receives the response to a READ. The oldest outstanding operation must be a READ of `bytes`
-    /// bytes.
+    /// Receives the response to a READ, which also completes all earlier operations. Operation
+    /// `sequence` must be an outstanding READ of `bytes` bytes.
     async fn receive_read_data(&mut self, sequence: u64, bytes: u32) -> Result<(), StopReason> {
         let protocol_violation = || StopReason::RejectedByPeer(OperationError::RemoteOperation);
         let previous_sequence = sequence.checked_sub(1).ok_or_else(protocol_violation)?;
@@ -358,7 +363,8 @@ impl<'a> Reader<'a> {
             let destination = buffer
                 .get_mut(..bytes as usize)
                 .ok_or_else(protocol_violation)?;
-            // If the stream ends here, the operation is dropped and completes as flushed.
+            // If the stream ends here, `pending_read` is dropped, and its waiter gets
+            // `OperationError::Flushed`.
             self.read_exact(destination).await?;
         }
         pending_read.succeed();
@@ -433,8 +439,9 @@ impl<'a> Reader<'a> {
         copied_bytes
     }
 
-    /// Waits until the stream is readable, this end fails, or the grant of `incoming_write` is
-    /// revoked.
+    /// Acknowledges the executed requests. Then waits until the stream is readable, this end fails,
+    /// or the grant of `incoming_write` is revoked. `incoming_write` is the WRITE being received,
+    /// if any, with its sequence number.
     async fn wait_readable(
         &mut self,
         incoming_write: Option<(u64, &IncomingWrite)>,

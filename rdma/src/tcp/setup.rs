@@ -141,7 +141,7 @@ fn start_link(
     )
 }
 
-/// Sends the acceptor's response.
+/// Sends the accepting end's setup message: an accept or a reject.
 async fn write_setup(
     stream: &mut TcpStream,
     setup: &Setup,

@@ -1,5 +1,5 @@
-//! Tests with a malicious peer that sends arbitrary bytes after a valid setup. The link may fail,
-//! but it must not panic, hang, leak memory or write without a grant.
+//! Tests with a malicious peer that sends arbitrary bytes after a valid setup. The connection may
+//! fail, but the honest end must not panic, hang, leak memory or allow a write without a grant.
 #![cfg(test)]
 
 use super::frame::{Frame, HEADER_BYTES};
@@ -132,7 +132,7 @@ proptest! {
                 completions.extend(completion);
             }
             for chunk in chunks {
-                // The write fails if the link has already rejected the peer.
+                // The write fails if the honest end has already closed the connection.
                 let _ = peer.stream.write_all(&chunk).await;
             }
             drop(peer.stream);
@@ -202,8 +202,8 @@ async fn out_of_sequence_or_oversized_frame_is_rejected() {
     );
 }
 
-/// If a grant is sealed halfway through a WRITE, the rest of the data is never written, and sealing
-/// does not wait for the peer.
+/// If a grant is sealed (revoked) halfway through a WRITE, the rest of the data is never written,
+/// and `seal` does not wait for the peer.
 #[tokio::test]
 async fn seal_aborts_slow_write() {
     let pool = Pool::create("test", 1 << 16).unwrap();
@@ -278,8 +278,8 @@ async fn expiry_aborts_slow_write() {
     );
 }
 
-/// A peer that sends requests but never reads the responses cannot grow this end's queue without
-/// bound, or block the close forever.
+/// A peer that sends requests but never reads the responses cannot grow this end's outbox without
+/// bound, or keep the connection from shutting down.
 #[tokio::test]
 async fn peer_that_never_reads_is_disconnected() {
     let pool = Pool::create("test", 1 << 20).unwrap();

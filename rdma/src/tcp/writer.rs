@@ -24,7 +24,7 @@ const QUEUED_FRAMES_MAX: usize = 1024;
 const IO_SLICES_MAX: usize = 64;
 /// Maximum number of bytes to encrypt for one socket write.
 const ENCRYPT_BYTES_PER_WRITE: usize = 128 << 10;
-/// Timeout for sending the last frame.
+/// How long a closing connection may take to send its remaining frames.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct Outbox {
@@ -35,14 +35,15 @@ pub(super) struct Outbox {
 #[derive(Default)]
 struct State {
     frames: VecDeque<OutgoingFrame>,
-    /// Number of bytes of the first frame that have been sent, or have been encrypted and are
-    /// waiting to be sent.
+    /// Number of bytes of the frame at the head of `frames` that have been sent, or have been
+    /// encrypted and are waiting to be sent.
     first_frame_written_bytes: usize,
     /// Set for an encrypted stream.
     encrypted_output: Option<EncryptedOutput>,
     /// The socket is full; the writer task resumes when it is writable.
     is_blocked: bool,
-    /// The last frame is queued, or the stream is broken.
+    /// No more frames are accepted: the connection's final frame is queued, or the stream is
+    /// broken.
     is_finished: bool,
     has_overflowed: bool,
 }
@@ -60,7 +61,7 @@ struct OutgoingFrame {
     payload: Payload,
 }
 
-/// A frame's payload, which shares the sender's memory.
+/// A frame's payload. It refers to the sender's memory, without a copy.
 pub(super) enum Payload {
     None,
     Frozen(Frozen),
@@ -78,7 +79,8 @@ impl Payload {
 }
 
 impl Outbox {
-    /// Creates an empty outbox. `sealer` is set if the stream is encrypted.
+    /// Creates an empty outbox. `sealer` encrypts the stream, and is `None` for a plaintext
+    /// connection.
     pub(super) fn new(sealer: Option<Sealer>) -> Self {
         let encrypted_output = sealer.map(|sealer| EncryptedOutput {
             sealer,
@@ -121,7 +123,8 @@ impl Outbox {
         });
     }
 
-    /// Drops all unsent frames, except a partly sent one, and queues `final_frame`.
+    /// Drops all unsent frames, except a partly sent one, and queues `final_frame`. Frames pushed
+    /// after this call are ignored.
     pub(super) fn finish(&self, final_frame: Frame) {
         let mut state = self.state.lock();
         if state.is_finished {
@@ -137,9 +140,9 @@ impl Outbox {
         state.is_finished = true;
     }
 
-    /// Waits until any socket write on another thread has finished and released the buffers that it
-    /// sent. This is needed because the peer's response can arrive before that thread's `writev(2)`
-    /// returns.
+    /// Waits until any socket write on another thread has finished and dropped its references to
+    /// the payloads that it sent. Call this before completing an operation, because the peer's
+    /// response can arrive before that thread's `writev(2)` returns.
     pub(super) fn wait_for_concurrent_write(&self) {
         drop(self.state.lock());
     }
@@ -157,8 +160,8 @@ impl Outbox {
         self.writer_wakeup.notify_one();
     }
 
-    /// Writes as much as the socket accepts now. Write errors are not returned, because the reader
-    /// detects a broken stream.
+    /// Writes as much as the socket accepts without blocking. Write errors are not returned,
+    /// because the reader task also detects a broken stream.
     pub(super) fn flush(&self, stream: &TcpStream) {
         let mut state = self.state.lock();
         if !state.is_blocked && state.write(stream) == WriteProgress::Blocked {
@@ -283,8 +286,9 @@ impl State {
 /// last frame.
 pub(super) async fn run(link: &TcpLink) {
     let outbox = &link.outbox;
-    // Loop until the last frame is queued. Do not test the error state instead: it is set just
-    // before the last frame is queued, so the loop could exit without sending that frame.
+    // Loop until the final frame is queued. Do not test the queue pair's error state instead: that
+    // state is set just before the final frame is queued, so the task could exit without sending
+    // the frame.
     while !outbox.is_finished() {
         outbox.writer_wakeup.notified().await;
         while !outbox.is_finished() && !outbox.resume(&link.stream) {

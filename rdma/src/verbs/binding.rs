@@ -1,5 +1,6 @@
-//! The resources used by a work request that binds a memory window. The window and region must live
-//! until the device has executed or flushed the request.
+//! The resources of a work request that binds a memory window. A window gives a peer access to part
+//! of a memory registration (region). The window and region must live until the device has executed
+//! or flushed the request.
 
 use super::ffi::{MemoryWindow, Region};
 use crate::engine::grants::AccessRight;
@@ -47,12 +48,14 @@ impl WindowBinding {
         })
     }
 
-    /// Deallocates the window. The device first waits for accesses in progress to finish.
+    /// Deallocates the window. Blocks until the peer's in-flight accesses through the window have
+    /// finished.
     pub(super) fn deallocate(&self) {
         drop(self.window.lock().take());
     }
 
-    /// Takes the window for reuse, after the device has invalidated its key.
+    /// Takes the window out of this binding, so that it can be bound again. Call only after the
+    /// device has invalidated the window's key.
     pub(super) fn take_for_reuse(&self) -> Option<MemoryWindow> {
         let window = self.window.lock().take()?;
         window.set_key(self.key);

@@ -1,11 +1,11 @@
 //! RDMA connection management (CM). Each CM id has its own event channel, so that a connection
 //! waits for its own events without a dispatcher.
 //!
-//! Events are copied and acknowledged immediately. No library-owned data outlives a call, so no
-//! pointer is held across an `.await`.
+//! Events are copied and acknowledged immediately, so no pointer to librdmacm's event data is held
+//! across an `.await`.
 //!
-//! Invariant: the queue pair is destroyed first (`link` ensures this), then its CM id, then the
-//! id's channel.
+//! Invariant: the queue pair is destroyed first (the `link` module ensures this), then its CM id,
+//! then the id's event channel.
 
 use super::context::{Context, claim_for_process};
 use super::ffi::set_non_blocking;
@@ -31,13 +31,13 @@ use tokio::io::unix::AsyncFd;
 
 /// Default local ACK timeout: 4.096 µs × 2^16, or 0.27 s per attempt.
 const ACK_TIMEOUT_EXPONENT: u8 = 16;
-/// Maximum ACK timeout after the process's timeout scale is applied: 4.096 µs × 2^20, or 4.3 s per
-/// attempt.
+/// Upper limit on the ACK timeout exponent when timeouts are scaled up (see `TimeScale`): 4.096 µs
+/// × 2^20, or 4.3 s per attempt.
 const ACK_TIMEOUT_EXPONENT_MAX: u8 = 20;
 /// Transport retry count. It must not be 7, which Soft-RoCE treats as infinite.
 pub(super) const RETRIES: u8 = 6;
-/// Receiver-not-ready retry count. Flow control credits normally keep the receiver ready; the
-/// retries only cover a receive that is posted slightly late.
+/// Receiver-not-ready retry count. Flow control credits normally ensure that the peer has a receive
+/// buffer posted; the retries only cover a buffer that is posted slightly late.
 pub(super) const RNR_RETRIES: u8 = 6;
 /// The values of `RDMA_OPTION_ID`, `RDMA_OPTION_ID_TOS` and `RDMA_OPTION_ID_ACK_TIMEOUT` in
 /// librdmacm.
@@ -81,7 +81,7 @@ impl AsFd for EventChannel {
 
 impl Drop for EventChannel {
     fn drop(&mut self) {
-        // SAFETY: we created the channel, and its id has already been destroyed.
+        // SAFETY: we created the channel, and the CM id that used it has already been destroyed.
         unsafe { rdma_destroy_event_channel(self.0.as_ptr()) }
     }
 }
@@ -94,7 +94,8 @@ pub(super) enum Event {
     /// A connection request. Its CM id uses the listener's event channel until
     /// `CmEndpoint::from_request` migrates the id.
     Request(CmId, Option<Greeting>),
-    /// The connection is established. On the initiator, the event carries the peer's greeting.
+    /// The connection is established. On the connecting side, the event carries the private data of
+    /// the peer's reply.
     Established(Option<Greeting>),
     /// The peer rejected the connection, or was unreachable.
     Rejected(io::Error),
@@ -120,7 +121,8 @@ impl CmId {
         self.0.as_ptr()
     }
 
-    /// Returns the context of the id's device, or `None` until the id's address is resolved.
+    /// Returns the context of the device that this CM id uses, or `None` until its address is
+    /// resolved or bound.
     pub(super) fn context(&self) -> Option<Context> {
         // SAFETY: a live id.
         NonNull::new(unsafe { (*self.as_ptr()).verbs }).map(Context)
@@ -203,10 +205,10 @@ impl CmEndpoint {
         u16::from_be(unsafe { rdma_get_src_port(self.id.as_ptr()) })
     }
 
-    /// Resolves the device and route to a peer, for the given traffic class. The peer uses the same
-    /// class, since it takes its route from the connection request (see `cma_resolve_iboe_route`
-    /// and `cma_ib_new_conn_id` in Linux). On InfiniBand, the subnet manager maps the class to a
-    /// service level.
+    /// Resolves the device and route to a peer, for the given traffic class (IP type of service).
+    /// The peer uses the same class, since it takes its route from the connection request (see
+    /// `cma_resolve_iboe_route` and `cma_ib_new_conn_id` in Linux). On InfiniBand, the subnet
+    /// manager maps the class to a service level.
     pub(super) async fn resolve(
         &self,
         peer_address: SocketAddr,
@@ -239,15 +241,15 @@ impl CmEndpoint {
             .await
     }
 
-    /// Sets the local ACK timeout. Failure is ignored: an old kernel without this option keeps its
-    /// own, longer default.
+    /// Sets the local ACK timeout. Failure is only logged: an old kernel without this option keeps
+    /// its own, longer default.
     pub(super) fn set_ack_timeout(&self) {
         self.set_option(OPTION_ACK_TIMEOUT, ack_timeout(), "ACK timeout");
     }
 
     fn set_option(&self, option: c_int, mut value: u8, option_name: &str) {
         let pointer = (&raw mut value).cast();
-        // SAFETY: a live id and one byte that is copied.
+        // SAFETY: the id is live, and `pointer` refers to one byte, which the library copies.
         let result = unsafe {
             rdma_set_option(
                 self.id.as_ptr(),
@@ -314,8 +316,8 @@ impl CmEndpoint {
 pub(super) fn device_port_for(address: IpAddr) -> io::Result<(Context, u8)> {
     claim_for_process()?;
     let mut id = null_mut();
-    // SAFETY: a valid output pointer. Without a channel the id is synchronous, and none of these
-    // calls has to wait.
+    // SAFETY: the output pointer is valid. An id without an event channel works synchronously, and
+    // none of the calls below waits for the network.
     check(unsafe {
         rdma_create_id(
             null_mut(),
@@ -333,7 +335,8 @@ pub(super) fn device_port_for(address: IpAddr) -> io::Result<(Context, u8)> {
     Ok((context, unsafe { (*id.as_ptr()).port_num }))
 }
 
-/// Returns the local ACK timeout exponent, adjusted for the process's timeout scale.
+/// Returns the exponent `n` of the local ACK timeout (4.096 µs × 2^n), adjusted for the process's
+/// `TimeScale`.
 pub(super) fn ack_timeout() -> u8 {
     let scale_exponent = Duration::from_secs(1).scaled().as_secs().max(1).ilog2() as u8;
     ACK_TIMEOUT_EXPONENT
@@ -356,8 +359,8 @@ fn take_event(channel: &EventChannel) -> io::Result<Event> {
 /// # Safety
 /// The event must come from the library, and must not have been acknowledged yet.
 unsafe fn copy_event(event: &rdma_cm_event) -> Event {
-    // SAFETY: in this port space, `conn` is the active union member, and its private data has the
-    // stated length.
+    // SAFETY: for `RDMA_PS_TCP` ids, `conn` is the active union member, and its private data is
+    // `private_data_len` bytes long.
     let decode_greeting = || unsafe {
         let conn = &event.param.conn;
         let length = usize::from(conn.private_data_len).min(GREETING_BYTES);
@@ -393,7 +396,7 @@ fn connection_parameters(
     greeting: &[u8; GREETING_BYTES],
     max_outstanding_reads: u8,
 ) -> rdma_conn_param {
-    // SAFETY: a plain structure of numbers and a pointer; zero is a valid value of each.
+    // SAFETY: the struct has only integers and a pointer, so all zeroes is a valid value.
     let mut parameters = unsafe { zeroed::<rdma_conn_param>() };
     parameters.private_data = greeting.as_ptr().cast();
     parameters.private_data_len = GREETING_BYTES as u8;

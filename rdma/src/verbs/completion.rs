@@ -2,7 +2,7 @@
 //! ([`super::threads`]) waits on each channel, and dispatches completions to their connections.
 //!
 //! A caller that waits for a completion may also poll the queue directly (`poll_all`); a lock keeps
-//! completions in order. After the last completion, the task keeps polling for `busy_poll_duration`
+//! completions in order. Once a queue is empty, the task keeps polling it for `busy_poll_duration`
 //! before it sleeps.
 //!
 //! Invariant: each queue's completions are handled sequentially, in queue order.
@@ -34,8 +34,8 @@ pub(super) trait CompletionHandler: Send + Sync {
     fn complete(&self, completion: &ibv_wc);
 }
 
-/// A device's connections, keyed by connection number. The upper 32 bits of each work request id
-/// hold that number.
+/// The completion handlers of a device's connections, keyed by connection number. The upper 32 bits
+/// of each work request id hold that number, which routes each completion to its connection.
 #[derive(Default)]
 pub(super) struct LinkTable {
     links_by_number: RwLock<HashMap<u32, Weak<dyn CompletionHandler>>>,
@@ -127,7 +127,8 @@ impl Poller {
         }))
     }
 
-    /// Returns the total number of reserved entries.
+    /// Returns the number of entries that connections have reserved across all of this poller's
+    /// queues.
     pub(super) fn reserved_entries(&self) -> u32 {
         self.queues
             .lock()
@@ -196,7 +197,8 @@ impl Poller {
         if let Err(error) = queue.queue.arm() {
             tracing::error!(%error, "failed to arm an RDMA completion queue");
         }
-        // Drain the queue after arming it, since completions that arrived earlier raise no event.
+        // Drain the queue after arming it, since completions that arrived before it was armed raise
+        // no event.
         let mut last_completion_at = Instant::now();
         loop {
             match queue.poll_once() {
@@ -248,7 +250,7 @@ async fn run_poller(poller: Weak<Poller>, channel: AsyncFd<ReadableChannel>) {
 }
 
 impl SharedQueue {
-    /// Handles up to one batch of completions, and returns their number.
+    /// Handles up to one batch of completions, and returns how many it handled.
     pub(super) fn poll_once(&self) -> usize {
         let _guard = self.poll_lock.lock();
         // SAFETY: plain structures of numbers, for the library to fill in.

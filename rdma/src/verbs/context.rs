@@ -21,8 +21,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 static OWNER_PID: AtomicU32 = AtomicU32::new(0);
 const USED_AFTER_FORK_MESSAGE: &str = "the RDMA devices were opened before a fork, so this child process cannot use them: start processes with spawn or forkserver";
 
-/// Claims connection management for this process. Fails if a parent process claimed it before
-/// forking.
+/// Records this process as the owner of the RDMA devices, unless they already have an owner. Fails
+/// if a parent process became the owner before forking.
 pub(super) fn claim_for_process() -> io::Result<()> {
     let _ = OWNER_PID.compare_exchange(0, std::process::id(), Ordering::Relaxed, Ordering::Relaxed);
     check_not_forked().map_err(io::Error::other)

@@ -1,5 +1,6 @@
 //! The RDMA devices that a fabric `Domain` uses. On each device, the `Domain` has its own
-//! protection domain, one registration of its buffer pool, and memory for messages.
+//! protection domain, one registration of its buffer pool, and registered buffers for SEND and RECV
+//! messages.
 //!
 //! The listen or connect address selects the device. If the host has a single device, the pool is
 //! registered when the `Domain` is opened. Otherwise it is registered with each device when that
@@ -21,7 +22,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Number of receive buffers (slots) per connection. The send slots follow them in memory.
+/// Number of receive buffers per connection. Each message buffer is called a *slot*. A connection's
+/// send slots follow its receive slots in memory.
 pub(super) const RECEIVE_SLOTS: usize = 72;
 pub(super) const SEND_SLOTS: usize = 24;
 const MESSAGE_BYTES_PER_CONNECTION: usize =
@@ -53,8 +55,8 @@ pub(super) enum GrantMethod {
     /// a window's key, rights and queue pair, but checks bounds only against the underlying
     /// registration.
     WindowOnRegion,
-    /// A registration of exactly the range, accessible to all the domain's queue pairs. For devices
-    /// without windows.
+    /// A registration of exactly the granted range, for devices without memory windows. Every queue
+    /// pair in the protection domain can use its key.
     Region,
 }
 
@@ -107,7 +109,7 @@ impl Devices {
     }
 }
 
-/// Returns a device's NUMA node, or `None` if the host has only one.
+/// Returns a device's NUMA node, or `None` if the host has only one NUMA node.
 pub(super) fn numa_node(device_name: &str) -> Option<usize> {
     let node = std::fs::read_to_string(Path::new(SYSFS).join(device_name).join("device/numa_node"))
         .ok()?;
@@ -140,17 +142,17 @@ fn try_register_for_windows(
 pub(super) static EMULATE_HARDWARE: std::sync::atomic::AtomicBool =
     std::sync::atomic::AtomicBool::new(false);
 
-/// One domain's resources on one device. Each field is declared before the fields that it depends
-/// on, so that it is dropped first.
+/// A fabric `Domain`'s resources on one RDMA device. Each field is declared before the fields that
+/// it depends on, so that it is dropped first.
 pub(super) struct Device {
     context: OpenDevice,
-    /// Completion pollers, up to `pollers_max`. A poller is added only if no existing poller is
-    /// idle.
+    /// Completion pollers, up to `pollers_max`. A new connection gets a new poller only if every
+    /// existing poller already has connections.
     pollers: Mutex<Vec<Arc<Poller>>>,
     pollers_max: usize,
     cq_entries_max: u32,
     busy_poll_duration: Duration,
-    /// The device's NUMA node, or `None` if the host has only one.
+    /// The device's NUMA node, or `None` if the host has only one NUMA node.
     numa_node: Option<usize>,
     pub(super) region: Region,
     message_pool: Mutex<MessagePool>,
@@ -312,7 +314,7 @@ impl MessageChunk {
     }
 }
 
-/// One connection's message memory, returned to the device on drop.
+/// One connection's message buffers (slots), which return to the device's `MessagePool` on drop.
 pub(super) struct MessageSlots {
     device: Arc<Device>,
     chunk: Arc<MessageChunk>,
@@ -344,7 +346,8 @@ impl MessageSlots {
         }
     }
 
-    /// Copies `parts` into a slot, and returns the number of bytes written.
+    /// Concatenates `parts` into a slot, truncating at `SLOT_BYTES`, and returns the number of
+    /// bytes written.
     ///
     /// # Safety
     /// The caller must own the slot, and no outstanding work request may use it.

@@ -1,5 +1,5 @@
-//! Registration of device memory through DMA-BUF. `ibv_reg_dmabuf_mr` is resolved at run time,
-//! since it exists only in rdma-core 34 and later.
+//! Registers device memory (such as a GPU's) with an RDMA NIC through DMA-BUF. `ibv_reg_dmabuf_mr`
+//! is resolved at run time, since it exists only in rdma-core 34 and later.
 
 use super::ffi::{Access, ProtectionDomain, Region};
 use crate::memory::DmaBuf;

@@ -112,13 +112,13 @@ fn log_if_failed(action: &str, result: io::Result<()>) {
 /// The access rights of a registration.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Access {
-    /// Local access, and windows may be bound.
+    /// Local access only, but memory windows may be bound to the region to give remote access.
     LocalAndWindows,
     /// Local access only.
     Local,
-    /// Local access, and remote writes through any queue pair of the domain.
+    /// Local access, and remote writes through any queue pair of the protection domain.
     RemoteWrite,
-    /// Local access, and remote reads through any queue pair of the domain.
+    /// Local access, and remote reads through any queue pair of the protection domain.
     RemoteRead,
     /// Like `LocalAndWindows`, for read-only memory.
     LocalReadAndWindows,
@@ -275,8 +275,8 @@ impl Region {
 impl Drop for Region {
     fn drop(&mut self) {
         count_firmware_command();
-        // SAFETY: we registered the region. Its windows are already dropped, because types that
-        // hold both declare the window first.
+        // SAFETY: we registered the region. Any windows bound to it are already dropped, because
+        // every struct that holds both a window and its region declares the window first.
         log_if_failed(
             "deregister memory",
             check(unsafe { ibv_dereg_mr(self.region.as_ptr()) }),
@@ -362,8 +362,8 @@ impl CompletionChannel {
         Ok(channel)
     }
 
-    /// Takes one event, and returns the number of its completion queue, or `None` if there is no
-    /// event.
+    /// Takes one event, and returns the `queue_number` that its completion queue was created with,
+    /// or `None` if there is no event.
     pub(super) fn take_event(&self) -> Option<usize> {
         let (mut queue, mut queue_number) = (null_mut(), null_mut());
         // SAFETY: the channel is live. An event's queue cannot be destroyed until the event is
@@ -415,7 +415,8 @@ impl CompletionQueue {
         queue_number: usize,
         completion_vector: u32,
     ) -> io::Result<Self> {
-        // SAFETY: an open context and a live channel; the number is never used as a pointer.
+        // SAFETY: the context is open and the channel is live. `queue_number` is passed as the
+        // opaque context pointer, which is never dereferenced.
         let queue = unsafe {
             ibv_create_cq(
                 context.0.as_ptr(),
@@ -441,7 +442,7 @@ impl CompletionQueue {
         check(unsafe { ibv_req_notify_cq(self.queue.as_ptr(), 0) })
     }
 
-    /// Polls completions into `completions`, and returns their number.
+    /// Polls completions into `completions`, and returns how many it stored.
     pub(super) fn poll(&self, completions: &mut [ibv_wc]) -> usize {
         // SAFETY: a live queue, and `completions` has space for the requested count.
         let count = unsafe {

@@ -1,10 +1,11 @@
-//! Registration of caller-owned memory with a device.
+//! Registers externally owned memory (`AdoptedMemory`) with an RDMA device.
 //!
 //! The first time that the memory is used with a device, all of it is registered in the pool's
 //! protection domain. The registration allows only local access and window binding, so it gives
-//! peers no access. If a memory window needs a registration that covers exactly the window's range
-//! ([`super::link::window`]), only that range is registered. A failed registration is retried only
-//! after a delay, since a transfer would otherwise retry it for every chunk.
+//! peers no access. The exception is a grant on a device that needs a registration of exactly the
+//! granted range ([`super::link::window`]): then only that range is registered. A failed
+//! registration is retried only after `RETRY_DELAY`, since a transfer would otherwise retry it for
+//! every chunk.
 //!
 //! Invariant: a registration never outlives its memory. [`AdoptedMemory`] drops its registrations
 //! first, and every user of a registration holds the `AdoptedMemory`.

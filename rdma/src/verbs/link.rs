@@ -1,9 +1,10 @@
 //! One end of a verbs connection: queued operations, posted work requests and their completions.
 //!
 //! Operations wait in `outbox` until the device's send queue has space. An operation that consumes
-//! one of the peer's receives also waits for a flow-control credit. There is no dedicated posting
-//! thread: an operation is posted by whichever thread unblocks it (`posting.rs`). See `inbound.rs`
-//! for receives and `lifecycle.rs` for teardown.
+//! one of the peer's posted receives (a SEND, or a WRITE with immediate data) also waits for a
+//! flow-control credit. There is no dedicated posting thread: an operation is posted by whichever
+//! thread unblocks it (`posting.rs`). See `inbound.rs` for receives and `lifecycle.rs` for
+//! teardown.
 //!
 //! Only the last work request of a chain is signalled. Its completion implies that the earlier
 //! requests have completed too, since a queue pair completes requests in order.
@@ -42,11 +43,12 @@ use std::sync::{Arc, Weak};
 use std::time::Instant;
 use tokio::sync::Notify;
 
-/// Marks a work request id as that of a receive. Bits 0 to 30 of the id hold the slot index of a
-/// receive, or the low bits of a send's request number. Bits 32 to 63 hold the connection number.
+/// Set in the work request id of a receive. Bits 0 to 30 of the id hold the index of the receive's
+/// message buffer, or, for a request on the send queue, the low bits of its request number. Bits 32
+/// to 63 hold the connection number.
 const RECEIVE_FLAG: u32 = 1 << 31;
 
-/// One end of a connection over a device.
+/// One end of a connection over an RDMA device.
 pub(crate) struct VerbsLink {
     pub(crate) pair: QueuePair,
     pub(crate) shutdown: ShutdownSignal,
@@ -60,9 +62,10 @@ pub(crate) struct VerbsLink {
     pub(super) queue_pair: DeviceQueuePair,
     pub(super) message_slots: MessageSlots,
     pub(super) cq_reservation: CqReservation,
-    /// Free memory windows for future grants, least recently closed first.
+    /// Unbound memory windows for future grants, in the order in which they were freed.
     free_windows: Mutex<VecDeque<MemoryWindow>>,
-    /// The connection manager id. It must be dropped after the queue pair, which depends on it.
+    /// The connection manager id. It must be dropped after the device queue pair, which depends on
+    /// it.
     pub(super) cm: CmEndpoint,
     pub(super) device: Arc<Device>,
 }
@@ -111,7 +114,8 @@ impl VerbsLink {
         self.weak_self.clone()
     }
 
-    /// Queues a chain of operations in order, and posts as many as the send queue has space for.
+    /// Queues a chain of operations in order, and posts as many as the device's send queue has
+    /// space for. Returns the last operation's sequence number.
     pub(crate) fn post(
         &self,
         chain: impl Iterator<Item = (Operation, Completer)>,
@@ -202,7 +206,8 @@ impl VerbsLink {
         }
     }
 
-    /// Registers caller-owned memory with the device, for an operation that is about to be posted.
+    /// Registers externally owned memory with the device, for an operation that is about to be
+    /// posted.
     pub(crate) fn register_host_memory(
         &self,
         host_memory: &Arc<AdoptedMemory>,
@@ -254,8 +259,9 @@ impl VerbsLink {
         self.post_queued();
     }
 
-    /// Discards the work requests that have not been posted yet, and queues `bye` as the
-    /// connection's final message.
+    /// Discards the work requests that have not been posted yet. If `bye` is given, queues it as
+    /// the connection's final message. `failed_operations` are kept, because the device may still
+    /// access their memory.
     pub(super) fn start_closing(&self, failed_operations: Vec<Operation>, bye: Option<Bye>) {
         let mut state = self.state.lock();
         state.outbox.clear();
@@ -310,7 +316,8 @@ impl VerbsLink {
         closed_windows
             .into_iter()
             .for_each(|window| window.finish(self));
-        // A fragmented operation is complete only when its last fragment is.
+        // A SEND that was split into fragments is complete only when its last fragment has
+        // completed.
         self.pair
             .send_queue
             .complete_through_including_reads(last_completed_sequence);

@@ -6,10 +6,10 @@
 //! greeting, 12 bytes     0..4 "10-4"   4 version   5 greeting length   6..8 receives   8..12 zero
 //! ```
 //!
-//! Integers are little-endian. A message longer than a slot is sent as consecutive fragments on its
-//! queue pair. Each fragment and each WRITE with immediate data uses one credit, which stands for
-//! one posted receive. Credit returns and the `Bye` need no credit, because extra receives are
-//! reserved for them.
+//! Integers are little-endian. A message longer than `FRAGMENT_BYTES` is sent as consecutive
+//! fragments. Each fragment and each WRITE with immediate data consumes one of the peer's posted
+//! receives, and so needs one flow-control credit. Credit returns and the `Bye` need no credit,
+//! because the peer posts extra receives for them.
 
 use crate::OperationError;
 
@@ -30,7 +30,8 @@ const RECEIVER_ERROR_FLAG: u32 = 0x100;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Header {
     pub(super) kind: Kind,
-    /// Number of receives that the sender has reposted since it last returned credits.
+    /// Flow-control credits returned to the peer: the number of receives that the sender has
+    /// reposted since it last returned credits.
     pub(super) credits: u16,
 }
 
@@ -44,13 +45,13 @@ pub(super) enum Kind {
     Bye(Bye),
 }
 
-/// The reason for closing a connection.
+/// The content of a connection's final message: the reason for closing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Bye {
     /// Orderly shutdown.
     Closed,
-    /// An operation that the `Bye`'s sender posted has failed, and the device did not detect the
-    /// failure.
+    /// An operation that the `Bye`'s sender posted has failed in a way that the device cannot
+    /// detect, such as a timeout while waiting for a credit.
     SenderError(OperationError),
     /// The `Bye`'s sender rejected an operation that the recipient posted.
     ReceiverError(OperationError),
@@ -98,7 +99,7 @@ impl Header {
     }
 }
 
-/// The private data of a connection request and of its reply.
+/// The connection manager private data that each end sends in its connection request or reply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Greeting {
     /// The number of receives that the peer may consume before it gets any credits back.

@@ -10,10 +10,11 @@
 //! - Grant expiry, timeouts and orderly teardown ([`link::lifecycle`]).
 //!
 //! Limitations: one-sided operations cannot detect a paused peer, since the peer's device executes
-//! them even while the peer's process is not running. Traffic is not encrypted. A connection cannot
-//! migrate to another port; the caller must reconnect on that port.
+//! them even while the peer's process is not running. Traffic is not encrypted unless
+//! `DomainConfig::encrypts_payloads` is set. A connection cannot migrate to another port; the
+//! caller must reconnect through the other port.
 //!
-//! Invariant: a device object is destroyed after all objects created from it, and memory is
+//! Invariant: a libibverbs object is destroyed after all objects created from it, and memory is
 //! released only when the device can no longer access it.
 #![allow(unsafe_code)] // FFI to libibverbs and librdmacm.
 

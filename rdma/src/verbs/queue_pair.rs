@@ -1,4 +1,4 @@
-//! A device queue pair and its work requests. Work requests are plain Rust values, which are
+//! A libibverbs queue pair and its work requests. Work requests are plain Rust values, which are
 //! converted to libibverbs structs when posted.
 //!
 //! Invariant: the queue pair is destroyed exactly once, before its connection manager id and
@@ -28,7 +28,8 @@ pub(super) const CONTROL_REQUESTS_MAX: usize = 64;
 /// Maximum number of outstanding completions per connection.
 pub(super) const COMPLETIONS_MAX: u32 =
     (DATA_REQUESTS_MAX + CONTROL_REQUESTS_MAX + RECEIVE_SLOTS) as u32;
-/// SENDs up to this length, including the header, are sent inline and need no buffer.
+/// SENDs up to this length, including the header, are copied into the work request (sent inline),
+/// and need no registered buffer.
 pub(super) const INLINE_BYTES: usize = 64;
 
 pub(super) struct WorkRequest {
@@ -134,7 +135,7 @@ impl DeviceQueuePair {
         unsafe { post(handle.qp, requests) }
     }
 
-    /// Posts a receive into a slot.
+    /// Posts a receive into the message buffer `slot`.
     pub(super) fn post_receive(&self, id: u64, slot: LocalBuffer) -> io::Result<()> {
         let handle = self.0.read();
         let handle = handle.as_ref().ok_or(io::ErrorKind::NotConnected)?;
@@ -229,7 +230,7 @@ pub(super) unsafe fn post(qp: NonNull<ibv_qp>, requests: &[WorkRequest]) -> Resu
     let mut chain: Vec<ibv_send_wr> = Vec::with_capacity(requests.len());
     for (request, sge) in requests.iter().zip(&mut sges) {
         // SAFETY: a binding's window and region stay alive until the request is executed, flushed
-        // or cancelled (see `window`).
+        // or cancelled (see `link::window`).
         chain.push(unsafe { to_send_wr(request, sge) });
     }
     let chain_head = chain.as_mut_ptr();

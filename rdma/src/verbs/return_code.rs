@@ -3,8 +3,8 @@
 use std::ffi::c_int;
 use std::io;
 
-/// Handles both conventions: `ibv_*` functions return the error number, while `rdma_*` functions
-/// return -1 and set `errno`.
+/// Converts a return code to a `Result`. `ibv_*` functions return the error number, while `rdma_*`
+/// functions return -1 and set `errno`; both conventions are handled.
 pub(super) fn check(code: c_int) -> io::Result<()> {
     match code {
         0 => Ok(()),

@@ -148,15 +148,15 @@ pub(crate) async fn connect(
 /// Listens for RDMA connections until dropped.
 pub(crate) struct VerbsListener {
     devices: Arc<Devices>,
-    /// `None` while the device is missing.
+    /// `None` from the removal of the listener's RDMA device until `try_rebind` succeeds.
     cm_endpoint: Option<CmEndpoint>,
     address: SocketAddr,
     backlog: usize,
 }
 
 impl VerbsListener {
-    /// Starts listening. The pool is registered with the address's device first, so that no peer
-    /// has to wait for the registration.
+    /// Starts listening. First registers the buffer pool's memory with the RDMA device that has
+    /// this address, so that no peer waits for the registration.
     pub(crate) fn bind(
         devices: Arc<Devices>,
         bind_address: SocketAddr,
@@ -216,8 +216,9 @@ impl VerbsListener {
         }
     }
 
-    /// Tries to bind again. A NIC that recovers from an error or is reconfigured removes its device
-    /// and adds a new one.
+    /// Waits `REBIND_INTERVAL`, then tries to listen again after the device was removed. The device
+    /// may return: a NIC that recovers from an error or is reconfigured removes its device and adds
+    /// a new one.
     async fn try_rebind(&mut self) {
         sleep(REBIND_INTERVAL).await;
         // Make the library rescan devices and close the removed ones. Soft-RoCE cannot add a new
@@ -245,7 +246,8 @@ pub(crate) struct ConnectRequest {
     greeting: Greeting,
 }
 
-/// Accepts the connection, authenticates the peer with the cluster key, and reads its `Setup`.
+/// Accepts the RDMA connection, authenticates the peer with the cluster key, and reads its setup
+/// request. The application then accepts or rejects that request.
 pub(crate) async fn handshake(
     local_end: &LocalEnd,
     devices: &Devices,

@@ -1,5 +1,5 @@
 //! Keys derived from a connection's shared secret. They encrypt the payloads of one-sided WRITEs,
-//! and the records of the legacy stream format.
+//! and the encrypted units (*records*) of the legacy stream format.
 
 use aws_lc_rs::aead::{AES_256_GCM, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use aws_lc_rs::error::Unspecified;

@@ -1,8 +1,8 @@
 //! Encryption in transit, and its negotiation.
 //!
-//! Each end sends an [`EncryptionOffer`], authenticated with the cluster key, and both ends reach
-//! the same decision from the two offers. Without the cluster key, a man in the middle can neither
-//! downgrade the connection to plain text nor read its traffic.
+//! Each end sends an [`EncryptionOffer`], authenticated with the cluster key, and both ends derive
+//! from the two offers whether to encrypt. Without the cluster key, a man in the middle can neither
+//! downgrade the connection to plain text nor read encrypted traffic.
 //!
 //! The encryption keys come from [`tls`], or from [`legacy`] if the peer does not speak TLS. The
 //! keys encrypt either a TCP [`stream`] or the [`payload`] of one-sided writes.
@@ -23,8 +23,9 @@ use tokio::net::TcpStream;
 /// The encryption state of a connection.
 #[derive(Default)]
 pub(crate) struct Protection {
-    /// A value derived from this connection's keys. Logins include it, so that they are valid only
-    /// on this connection. `None` if the connection is not encrypted.
+    /// A value derived from this connection's keys. Clients include it in their login messages, so
+    /// that a login cannot be replayed on another connection. `None` if the connection is not
+    /// encrypted.
     pub(crate) channel_binding: Option<[u8; 32]>,
     /// Whether this end prefers or requires encryption, as opposed to merely supporting it.
     pub(crate) prefers_encryption: bool,
@@ -58,8 +59,8 @@ impl PlainTextRejected {
 }
 
 impl EncryptionOffer {
-    /// Returns the local offer for a TCP stream. `Auto` prefers encryption only if the peer is on
-    /// another host.
+    /// Returns this end's offer for a TCP stream, given its `encryption` setting. With `Auto`, the
+    /// offer is `Preferred` if the peer is on another host, and `Supported` otherwise.
     pub fn for_stream(stream: &TcpStream, encryption: WireEncryption) -> io::Result<Self> {
         Ok(match encryption {
             WireEncryption::Never => Self::PlainText,
@@ -73,9 +74,9 @@ impl EncryptionOffer {
         })
     }
 
-    /// Returns the local offer for a connection with direct memory access (`shm` or `verbs`).
-    /// `Auto` supports encryption but does not prefer it, because encrypting would remove the speed
-    /// advantage of these transports.
+    /// Returns this end's offer for a connection with direct memory access (`shm` or `verbs`). With
+    /// `Auto`, the offer is only `Supported`, because encrypting would remove the speed advantage
+    /// of these transports.
     pub(crate) fn for_payloads(encryption: WireEncryption) -> Self {
         match encryption {
             WireEncryption::Never => Self::PlainText,
@@ -93,8 +94,8 @@ impl EncryptionOffer {
         }
     }
 
-    /// Returns the wire encoding. Releases that predate encryption send zero (`PlainText`), and
-    /// ignore the peer's offer.
+    /// Returns the offer's code on the wire. Releases that predate encryption always send zero
+    /// (`PlainText`), and ignore the peer's offer.
     pub fn code(self) -> u8 {
         self as u8
     }

@@ -3,7 +3,8 @@
 //!
 //! Data is encrypted in the sender's memory before a WRITE, and decrypted when the receiver seals
 //! (revokes) the grant. The granted memory has no space for the authentication tag, so a message
-//! after the WRITE carries the tag:
+//! after the WRITE carries the tag in a [`WriteNotice`]. Every message has this layout (byte
+//! offsets first, sizes in parentheses):
 //!
 //! ```text
 //! 0 kind: 0 a message   1 a WRITE, and a message   2 a WRITE with immediate data   3 a WRITE
@@ -13,9 +14,11 @@
 //! The whole message is encrypted and followed by its own tag (16 bytes). Messages and WRITEs use
 //! separate [`RecordKeys`], and therefore separate nonce sequences.
 //!
-//! Data is encrypted and decrypted in place, which imposes three restrictions. The source of a
-//! WRITE must be exclusively owned. No byte of a grant may be written twice. Read grants are not
-//! supported.
+//! Data is encrypted and decrypted in place, which imposes three restrictions:
+//!
+//! - The source buffer of a WRITE must be exclusively owned.
+//! - No byte of a grant may be written twice.
+//! - Read grants are not supported.
 
 use super::keys::{RecordKeys, SharedSecret};
 use aws_lc_rs::aead::{Aad, LessSafeKey, Nonce};
@@ -28,7 +31,8 @@ const WRITE_NOTICE_BYTES: usize = 36;
 /// Maximum number of bytes that encryption adds to a message.
 pub(crate) const OVERHEAD_BYTES: usize = 1 + WRITE_NOTICE_BYTES + 4 + TAG_BYTES;
 
-/// The sender's description of an encrypted WRITE.
+/// Tells the receiver where an encrypted WRITE put its data, and carries the data's authentication
+/// tag.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct WriteNotice {
     pub(crate) key: u64,
@@ -69,7 +73,7 @@ pub(crate) enum MessageBody {
 
 /// A received WRITE that has not been decrypted yet.
 pub(crate) struct EncryptedWrite {
-    /// Offset within the grant's range.
+    /// Offset of the written data within the granted range.
     pub(crate) offset: usize,
     bytes: usize,
     tag: [u8; TAG_BYTES],
@@ -114,8 +118,8 @@ pub(crate) struct PayloadCipher {
     incoming: Mutex<DirectionKeys>,
 }
 
-/// Encrypts operations that are posted together. Holds the lock on the outgoing keys, so that
-/// nonces are assigned in posting order.
+/// Encrypts operations that are posted together. Holds the lock on the outgoing keys. Keep the
+/// guard until the operations are posted, so that nonces are assigned in posting order.
 pub(crate) struct EncryptGuard<'a>(parking_lot::MutexGuard<'a, DirectionKeys>);
 
 impl PayloadCipher {
@@ -159,8 +163,9 @@ impl PayloadCipher {
         EncryptGuard(self.outgoing.lock())
     }
 
-    /// Decrypts the peer's next message. Returns the WRITE that the message announces, if any, and
-    /// the message's body. Returns `None` if the message is invalid or out of sequence.
+    /// Decrypts the peer's next message. Returns the message's write notice, if any, with the key
+    /// that decrypts that WRITE, and the message's body. Returns `None` if the message is invalid
+    /// or out of sequence.
     pub(crate) fn open(
         &self,
         message: &[u8],
@@ -175,7 +180,8 @@ impl PayloadCipher {
     }
 }
 
-/// The key and nonce of a WRITE that has not been matched to its grant yet.
+/// The cipher key and nonce for decrypting one received WRITE, until that WRITE is matched to its
+/// grant.
 pub(crate) struct WriteKey {
     key: Arc<LessSafeKey>,
     nonce: Nonce,
@@ -327,7 +333,8 @@ mod tests {
             receiver.open(&messages[1]).unwrap().1,
             MessageBody::Message(Vec::new())
         );
-        // The second WRITE never happened, so the memory does not match its tag.
+        // This notice announces a second WRITE that never happened, so the memory does not match
+        // the tag.
         let (write, body) = receiver.open(&messages[2]).unwrap();
         assert_eq!(body, MessageBody::Immediate(9));
         let (notice, write_key) = write.unwrap();
@@ -347,8 +354,8 @@ mod tests {
     }
 
     proptest! {
-        /// A peer that has the keys can send any plain text. The receiver either rejects the
-        /// message, or parses it as its kind byte says.
+        /// A peer that has the keys can send any plain text. The receiver must either reject the
+        /// message, or parse it as the type that its first byte specifies.
         #[test]
         fn arbitrary_authenticated_message_is_rejected_or_harmless(mut payload in prop::collection::vec(any::<u8>(), 0..80), kind in 0u8..6) {
             payload.iter_mut().take(1).for_each(|kind_byte| *kind_byte = kind);

@@ -7,8 +7,8 @@ use super::tls::{self, Tls};
 use aws_lc_rs::error::Unspecified;
 use std::io;
 
-/// The ciphers for both directions of an encrypted stream, and the channel binding that ties logins
-/// to this stream.
+/// The ciphers for both directions of an encrypted stream. `channel_binding` is a value unique to
+/// this stream, which clients include in logins so that they cannot be replayed on another stream.
 pub(crate) struct Channel {
     pub(crate) sealer: Sealer,
     pub(crate) opener: Opener,
@@ -58,8 +58,9 @@ enum Protocol<T, L> {
 pub struct Sealer(Protocol<tls::Sealer, record::Sealer>);
 
 impl Sealer {
-    /// Encrypts `parts` and appends the records to `out`, until at least `limit` bytes are consumed
-    /// or the input ends. Returns the number of plaintext bytes consumed.
+    /// Encrypts the concatenation of `parts` into records, and appends them to `out`. Stops when
+    /// the input ends, or after the record that brings the consumed input to at least `limit`
+    /// bytes. Returns the number of plaintext bytes consumed.
     pub fn seal<'a>(
         &mut self,
         parts: impl IntoIterator<Item = &'a [u8]>,
@@ -77,11 +78,12 @@ impl Sealer {
 pub struct Opener(Protocol<tls::Opener, record::Opener>);
 
 impl Opener {
-    /// Passes the next authenticated plaintext to `consume`. Returns the number of bytes consumed,
-    /// or 0 at the end of the stream.
+    /// Passes the next authenticated plaintext to `consume`, which returns how many of the bytes it
+    /// used. Returns that number, or 0 at the end of the stream.
     ///
     /// `receive` reads ciphertext from the stream; any error that it returns is passed on. After
-    /// `WouldBlock` the call can be repeated. A modified record fails with `InvalidData`.
+    /// `WouldBlock` the call can be repeated. A record that was modified in transit fails with
+    /// `InvalidData`.
     pub fn read_with(
         &mut self,
         receive: impl FnMut(&mut [u8]) -> io::Result<usize>,

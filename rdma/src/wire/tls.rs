@@ -1,11 +1,11 @@
 //! TLS 1.3 between two ends that have completed the cluster-key handshake.
 //!
 //! The initiator is the TLS client. The acceptor presents an ephemeral raw public key (RFC 7250),
-//! which does not prove its identity. Instead, each end authenticates itself with a *confirmation*,
-//! sent as its first application data. The confirmation is a MAC over keying material that is
-//! exported from the TLS session. The MAC key is the session key of the cluster-key handshake. A
-//! man in the middle has a different TLS session with each end, so it can neither forward the
-//! confirmations nor compute them.
+//! which does not prove the acceptor's identity. Instead, each end authenticates itself with a
+//! *confirmation*, sent as its first application data. The confirmation is a MAC over keying
+//! material that is exported from the TLS session. The MAC key is the session key of the
+//! cluster-key handshake. A man in the middle lacks that key, so it cannot compute a confirmation.
+//! It cannot forward one either, because it has a different TLS session with each end.
 
 use super::keys::SharedSecret;
 use aws_lc_rs::hkdf::{HKDF_SHA256, Prk};
@@ -35,7 +35,8 @@ const EXPORTER_LABEL: &[u8] = b"EXPORTER-tenfour-v1";
 const HEADER_BYTES: usize = 5;
 /// Maximum plain-text length of a record.
 const PLAINTEXT_BYTES_MAX: usize = 16 << 10;
-/// Size of one read from the stream. rustls itself would read 4 KiB per system call.
+/// Size of one read from the stream: eight full TLS records, each with 22 bytes of overhead. rustls
+/// itself would read only 4 KiB per system call.
 const RECEIVE_BUFFER_BYTES: usize = 8 * (PLAINTEXT_BYTES_MAX + 22);
 
 /// A TLS session whose peer has been authenticated by its confirmation.
@@ -50,8 +51,8 @@ impl Tls {
     /// Runs the TLS handshake, and exchanges confirmations. Returns `None` if the peer's
     /// confirmation is wrong.
     ///
-    /// Reads nothing past the peer's confirmation, so the stream can be put to other uses
-    /// afterwards.
+    /// Reads nothing past the peer's confirmation, so the caller can go on using the stream, with
+    /// or without TLS.
     pub(crate) async fn establish<S>(
         stream: &mut S,
         session_key: &[u8; 32],
@@ -101,14 +102,14 @@ impl Tls {
             .reader()
             .read_exact(&mut peer_confirmation)
             .is_ok();
-        // `Hash` compares in constant time.
+        // `blake3::Hash` compares in constant time.
         let is_confirmed = has_full_confirmation
             && compute_confirmation(!is_initiator)? == blake3::Hash::from_bytes(peer_confirmation);
         Ok(is_confirmed.then_some(Self { connection, secret }))
     }
 
-    /// Splits the session into its two directions. They share the TLS connection, and lock it for
-    /// one record at a time.
+    /// Splits the session into an encryptor for outgoing data and a decryptor for incoming data.
+    /// They share the TLS connection through a mutex, and hold it for one record at a time.
     pub(crate) fn split(self) -> (Sealer, Opener) {
         let connection = Arc::new(Mutex::new(self.connection));
         let buffer = vec![0; RECEIVE_BUFFER_BYTES].into_boxed_slice();
@@ -198,8 +199,8 @@ impl Sealer {
             }
             let mut connection = self.0.lock();
             // This write fails only after a fatal TLS error, which `Opener` has already reported.
-            // The data is then discarded, as a broken socket would discard it. Only the TLS alert
-            // is sent.
+            // The data is then discarded, as a broken socket would discard it, and `out` receives
+            // only the TLS alert.
             let _ = connection.writer().write_vectored(&slices);
             take_pending_records(&mut connection, out);
             consumed_bytes += PLAINTEXT_BYTES_MAX - remaining_capacity;
@@ -273,7 +274,8 @@ fn client_connection() -> Result<Connection, rustls::Error> {
         .with_custom_certificate_verifier(verifier)
         .with_no_client_auth();
     config.resumption = Resumption::disabled();
-    // The server name is not checked. An IP address is used, so that no SNI is sent.
+    // The server name is not checked, so pass a dummy IP address. Unlike a host name, it causes no
+    // SNI extension to be sent.
     Ok(ClientConnection::new(Arc::new(config), Ipv4Addr::UNSPECIFIED.into())?.into())
 }
 
@@ -291,8 +293,8 @@ fn server_connection() -> Result<Connection, rustls::Error> {
     Ok(ServerConnection::new(Arc::new(config))?.into())
 }
 
-/// Generates an Ed25519 key. Ed25519 signatures have a fixed length, which keeps simulated runs
-/// reproducible.
+/// Generates an Ed25519 key. Ed25519 signatures have a fixed length, so handshake messages have the
+/// same size in every run, which the deterministic simulator needs.
 fn generate_ephemeral_key() -> Option<CertifiedKey> {
     let mut seed = Zeroizing::new([0; 32]);
     getrandom::fill(&mut *seed).ok()?;
@@ -305,8 +307,8 @@ fn generate_ephemeral_key() -> Option<CertifiedKey> {
     Some(CertifiedKey::new(vec![public_key], key))
 }
 
-/// A random number source that uses `getrandom(2)`, so that simulated runs can control it. rustls
-/// uses these numbers to shuffle its extensions.
+/// A random number source that uses `getrandom(2)`, so that the deterministic simulator can control
+/// it. rustls uses these numbers to shuffle the order of TLS extensions.
 #[derive(Debug)]
 struct KernelRandom;
 

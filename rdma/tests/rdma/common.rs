@@ -11,7 +11,8 @@ use tenfour_rdma::{
 use tenfour_types::{TimeScale, WireEncryption};
 use tokio::time::timeout;
 
-/// Defines a test for each combination of a test function and a provider. Add new providers here.
+/// Turns each listed `async fn(Provider)` into one test per provider, plus one for encrypted TCP.
+/// Add new providers here.
 macro_rules! on_every_provider {
     ($($case:ident),* $(,)?) => {
         mod shm {
@@ -44,8 +45,8 @@ pub const LONG_TTL: Duration = Duration::from_secs(600);
 /// Timeout for any test step, before scaling by `slowdown_factor`.
 const STEP_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Returns the machine's slowdown factor: `TENFOUR_TEST_SLOWNESS` if set, 8 under emulation, or
-/// else 1. The first call also scales the fabric's timeouts by this factor.
+/// Returns the machine's slowdown factor: `TENFOUR_TEST_SLOWNESS` if set, 8 in the emulated VM of
+/// `tools/with-rxe`, or else 1. The first call also scales the fabric's timeouts by this factor.
 pub fn slowdown_factor() -> u32 {
     static SLOWDOWN_FACTOR: OnceLock<u32> = OnceLock::new();
     *SLOWDOWN_FACTOR.get_or_init(|| {
@@ -68,7 +69,7 @@ pub fn scaled(duration: Duration) -> Duration {
     duration * slowdown_factor()
 }
 
-/// Returns `count`, divided by the slowdown factor on slow machines.
+/// Returns how often to repeat a test step: `count` divided by the slowdown factor, but at least 2.
 pub fn repetitions(count: u32) -> u32 {
     (count / slowdown_factor()).clamp(2, count)
 }

@@ -183,7 +183,7 @@ async fn a_write_is_placed_before_the_message_after_it(provider: Provider) {
     }
 }
 
-/// Both ends have writes, reads and messages in flight at the same time.
+/// Both ends have WRITEs (with immediate data) and READs in flight at the same time.
 async fn sixty_four_operations_are_outstanding_in_both_directions(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
@@ -412,7 +412,8 @@ async fn dropping_a_completion_does_not_cancel_the_operation(provider: Provider)
             .await
             .unwrap();
         drop(completion);
-        // Overwrite free memory, to detect an operation that released its buffer too early.
+        // Lease and overwrite free pool memory. This corrupts the transfer if the WRITE released
+        // its source buffer too early.
         if let Some(mut free_buffer) = fabric.client.pool().try_lease(1 << 20) {
             free_buffer.fill(0xdd);
         }
@@ -677,7 +678,7 @@ async fn caller_memory_is_held_until_grants_end(provider: Provider) {
         })
         .await;
     }
-    // A rejected grant returns its buffer immediately.
+    // If `grant_write` fails, the error hands the buffer back immediately.
     let (_client, server) = fabric.connect().await;
     let buffer = pool.adopt_bytes(vec![4; 10].into_boxed_slice());
     let rejection = server.grant_write(buffer, 5..11, LONG_TTL).unwrap_err();

@@ -1,5 +1,5 @@
-//! Conformance tests for operations that every provider must reject, and for the resulting state of
-//! both ends.
+//! Conformance tests for operations that every provider must reject, and for the state that a
+//! rejection leaves both ends of the connection in.
 
 use crate::common::{
     Fabric, LONG_TTL, endpoint, eventually, frozen_buffer, open, pattern, repetitions, scaled,
@@ -234,7 +234,7 @@ async fn caller_memory_grants_are_equally_strict(provider: Provider) {
             "WRITE with {label}"
         );
     }
-    // Both of these must fail too: a READ of a write grant, and a WRITE after the grant has ended.
+    // A READ of a write grant and a WRITE to a sealed grant must also fail.
     let pair = ConnectedPair::new(&mut fabric).await;
     let buffer = pool.adopt_bytes(vec![0xee; 4096].into_boxed_slice());
     let grant = pair.server.grant_write(buffer, 0..4096, LONG_TTL).unwrap();
@@ -360,8 +360,8 @@ async fn random_keys_are_rejected(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let source = frozen_buffer(&fabric.client, &[1; 64]);
     let mut accepted_count = 0;
-    // On verbs, use 32-bit keys, since a device checks only 32 bits. Also make fewer attempts,
-    // since connections take longer to set up.
+    // On verbs, generate 32-bit keys, because RDMA devices check only 32 bits, and make fewer
+    // attempts, because each attempt needs a new connection and those are slow to set up.
     let (attempt_count, key_mask) = if provider == Provider::Verbs {
         (500, u64::from(u32::MAX))
     } else {
@@ -407,8 +407,8 @@ async fn outstanding_operations_are_flushed_in_order(provider: Provider) {
         assert_eq!(completion.await, expected, "operation {i}");
     }
     pair.assert_failed(&fabric).await;
-    // If the WRITE of a WRITE-then-SEND pair fails, the pair's single completion reports that
-    // error.
+    // `post_write_then_send` has one completion for both operations. If the WRITE fails, that
+    // completion reports the WRITE's error.
     let pair = ConnectedPair::new(&mut fabric).await;
     let invalid_remote = Remote {
         key: 1,
@@ -557,7 +557,8 @@ async fn stalled_receiver_reports_not_ready(provider: Provider) {
             assert!(sent_count < 10_000, "the receive queue should be bounded");
         };
         assert_eq!(error, OperationError::ReceiverNotReady);
-        // Whichever end times out notifies the other with a message.
+        // Either end may time out first. That end reports the error to the other, so the server's
+        // end always closes.
         server.closed().await;
         assert_eq!(
             server.error(),
@@ -649,8 +650,8 @@ async fn other_cluster_is_rejected(provider: Provider) {
         );
         assert!(!error.is_retryable());
     }
-    // The other cluster's attempts never reach `accept`, so the next accepted connection comes from
-    // this cluster's client.
+    // Peers with the wrong cluster key never reach `accept`, so the next connection that is
+    // accepted is the one from `fabric.client`.
     let (client, _server) = fabric.connect().await;
     client.send(Bytes::from_static(b"ours")).await.unwrap();
 }

@@ -10,7 +10,7 @@ mod verbs {
     use tenfour_rdma::{ClusterKey, ConnectOptions, Endpoint, ListenEndpoint, Provider};
 
     /// Counts the process's RDMA event file descriptors: one per completion channel, plus one for
-    /// the open device.
+    /// the open device's asynchronous events.
     fn count_completion_channels() -> usize {
         let fd_entries = std::fs::read_dir("/proc/self/fd").unwrap().flatten();
         let fd_targets = fd_entries.filter_map(|fd_entry| std::fs::read_link(fd_entry.path()).ok());
@@ -58,8 +58,8 @@ mod verbs {
         );
     }
 
-    /// One pool is registered with both devices. Peers are spread over the devices, and avoid a
-    /// device whose port is down.
+    /// A domain registers its one buffer pool with both devices. Clients spread their connections
+    /// over the devices, and avoid a device whose port is down.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn two_devices_serve_one_domain() {
@@ -148,7 +148,7 @@ mod verbs {
             .await
             .unwrap();
         let endpoint = listener.local_endpoint();
-        // Blocks until the device is no longer open anywhere.
+        // `rdma link del` blocks until every process has closed the device.
         let removal_task = tokio::task::spawn_blocking(|| run_shell("rdma link del rxe99"));
         with_step_timeout(removal_task).await.unwrap();
         run_shell(ADD_DEVICE_COMMAND);

@@ -18,7 +18,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Bytes that the initiator sends before its first TLS record: the first handshake message (48),
 /// the proof that it knows the cluster key (32), and the `Setup` message (128).
 const PREAMBLE_BYTES: usize = 48 + 32 + 128;
-/// Offset of the encryption offer within the preamble.
+/// Offset of the initiator's `EncryptionOffer` byte, which is part of the `Setup` message, within
+/// the first `PREAMBLE_BYTES` bytes.
 const OFFER_OFFSET: usize = 48 + 32 + 59;
 
 fn open_tcp_domain(key: &ClusterKey, encryption: WireEncryption) -> Domain {
@@ -133,8 +134,8 @@ async fn exercise_all_operations(
 #[tokio::test]
 async fn encrypted_traffic_leaks_no_plaintext() {
     let payload = pattern(77, 300_000);
-    // A connection is encrypted if one end wants encryption and the other supports it. To its peer,
-    // an end with `Never` looks like an old release that cannot encrypt.
+    // A connection is encrypted if one end prefers or requires encryption and the other supports
+    // it. To its peer, an end set to `Never` looks like an old release that cannot encrypt.
     for (client_encryption, server_encryption, is_encrypted) in [
         (Always, Auto, true),
         (Auto, Always, true),
@@ -182,7 +183,7 @@ async fn always_mode_rejects_plaintext_peers_with_reason() {
     }
 }
 
-/// How the client's records are tampered with.
+/// How the proxy tampers with the client's TLS records.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Attack {
     None,
@@ -222,8 +223,8 @@ async fn start_tampering_proxy(upstream: SocketAddr, attack: Attack) -> SocketAd
             server_writer.write_all(&preamble[range]).await.unwrap();
         }
         let mut delayed_record = Vec::new();
-        // Records -4 to -1 are the handshake: ClientHello, ChangeCipherSpec, Finished and the
-        // confirmation.
+        // Records -4 to -1 are the handshake: ClientHello, ChangeCipherSpec, Finished, and the
+        // confirmation (a MAC that authenticates the client's end of the TLS session).
         for record_number in -4.. {
             let mut record = vec![0; 5];
             if client_reader.read_exact(&mut record).await.is_err() {
@@ -321,7 +322,8 @@ async fn downgrade_without_the_key_fails() {
     assert!(!matches!(error, ConnectError::Rejected), "{error}");
 }
 
-/// With direct memory access, the receiver decrypts the written data when it seals the grant.
+/// On providers with direct memory access (shm and verbs), a WRITE leaves ciphertext in the
+/// receiver's memory. The receiver decrypts it when it seals (revokes) the grant.
 async fn sealing_a_grant_decrypts_its_payload(provider: Provider) {
     let (key, dir) = (ClusterKey::generate(), tempfile::tempdir().unwrap());
     let open_domain = |encryption| {
@@ -403,7 +405,8 @@ async fn sealing_a_grant_decrypts_its_payload(provider: Provider) {
         Ok(Received::Message(longest_message))
     );
 
-    // Shared buffers cannot be encrypted in place, and read grants would expose plain text.
+    // A buffer that has clones cannot be sent without a copy, because encryption overwrites it.
+    // Read grants are rejected, because they would expose plain text.
     let shared_buffer = frozen_buffer(&client, b"shared");
     assert!(
         !client_end.can_send_in_place(&shared_buffer.clone())

@@ -175,7 +175,8 @@ mod verbs {
                 .unwrap();
                 assert!(exposed_memory.revoke().unwrap()[..] == data, "{size}");
             }
-            // The peer writes, and signals completion with immediate data.
+            // Reverse the direction: the client writes into the server's memory, and signals
+            // completion with immediate data.
             let (write_only_pair, client_pair) = connect(
                 (&server, PeerAccess::WriteOnly),
                 (&client, PeerAccess::ReadWrite),
@@ -283,7 +284,8 @@ mod verbs {
                 .expose_for_write(server.pool().try_lease(4096).unwrap())
                 .unwrap();
             let result = read(&client_pair, &client, 4096, exposed_memory.remote_address()).await;
-            // The queue pair rejects the READ before checking the key.
+            // A write-only queue pair may reject the READ before checking the key, in which case
+            // the error is `RemoteOperation`.
             let is_rejected = matches!(
                 result,
                 Err(OperationError::RemoteOperation | OperationError::RemoteAccess)
@@ -340,7 +342,7 @@ mod verbs {
             })
             .await;
             assert!(!server_pair.is_broken());
-            // The peer closes its queue pair without notice.
+            // The client closes its queue pair without notifying the server.
             let remote_address = exposed_memory.remote_address();
             drop(exposed_memory);
             client_pair.close();
@@ -360,7 +362,7 @@ mod verbs {
             assert!(
                 server_pair.next_arrival().await.is_err() && server_pair.post_receive().is_err()
             );
-            // The remaining operations are rejected locally, before they are posted.
+            // Each of the invalid calls below is rejected locally, before anything is posted.
             let (server_pair, client_pair) = connect(
                 (&server, PeerAccess::None),
                 (&client, PeerAccess::ReadWrite),
@@ -397,7 +399,8 @@ mod verbs {
         .await;
     }
 
-    /// On a software device, large writes are posted from a separate thread.
+    /// On a software RDMA device such as rxe, large writes are posted from a separate thread, so
+    /// the caller can cancel one while it is still being posted.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn cancelling_a_write_while_it_is_posted_closes_the_queue_pair() {

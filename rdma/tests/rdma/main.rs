@@ -1,4 +1,5 @@
-//! Integration tests of the fabric, on every provider.
+//! Integration tests of the fabric (this crate's RDMA-style transport), run on every provider:
+//! shared memory, TCP and verbs.
 #![allow(clippy::unwrap_used)] // Test helpers may panic too.
 
 #[macro_use]

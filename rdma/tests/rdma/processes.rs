@@ -27,7 +27,8 @@ struct ParentProcess {
 }
 
 impl ParentProcess {
-    /// Spawns a peer process in `role`, and accepts its connection.
+    /// Spawns a peer process, and accepts its connection. `role` selects what the peer does:
+    /// `grants`, `writes` or `receives`.
     async fn new(provider: Provider, role: &str, tunables: Tunables) -> (Self, Connection) {
         let dir = tempfile::tempdir().unwrap();
         let domain = open(
@@ -133,8 +134,8 @@ fn decode_remote(bytes: &[u8]) -> Remote {
     }
 }
 
-/// Grants the parent 1 MiB for writing and one page for reading, sends it both grants, and waits to
-/// be killed.
+/// Grants the parent 1 MiB for writing and one page for reading, sends the parent both grants, and
+/// waits until the connection closes or this process is killed.
 async fn run_granting_peer(domain: &Domain, connection: &Connection) {
     let buffer = domain.pool().lease(1 << 20).await.unwrap();
     let write_grant = connection
@@ -327,8 +328,8 @@ async fn a_paused_peer_times_out(provider: Provider) {
     parent.wait_for_memory_release().await;
 }
 
-/// A device executes one-sided operations even while the process that uses it is paused. Only
-/// operations that need the process to run, such as SENDs, stall.
+/// An RDMA device executes READs and WRITEs even while the target process is paused. Only
+/// operations that need that process to run, such as SENDs, stall.
 #[cfg_attr(not(feature = "verbs"), allow(dead_code))]
 async fn a_paused_peer_is_served_by_its_device() {
     let (parent, connection) =
@@ -349,7 +350,7 @@ async fn a_paused_peer_is_served_by_its_device() {
     parent.wait_for_memory_release().await;
 }
 
-/// File descriptors and mappings are released with their connections.
+/// Closing a connection releases its file descriptors and memory mappings.
 async fn dead_peers_leak_nothing(provider: Provider) {
     let count_open_files = || std::fs::read_dir("/proc/self/fd").unwrap().count();
     let count_mappings = || {

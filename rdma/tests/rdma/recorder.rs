@@ -7,7 +7,8 @@ use std::sync::{Arc, Mutex};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-/// Forwards connections until its runtime shuts down.
+/// A running proxy and the bytes that it has captured. It forwards connections until the tokio
+/// runtime shuts down.
 #[derive(Clone)]
 pub struct RecordingProxy {
     pub address: SocketAddr,

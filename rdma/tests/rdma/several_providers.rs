@@ -51,7 +51,8 @@ mod verbs {
     }
 }
 
-/// Writes the same frozen buffer over every provider, into memory from one pool.
+/// Writes the same source buffer over a connection of each provider. All destination buffers come
+/// from the server's single pool.
 async fn assert_one_pool_serves(providers: &[Provider]) {
     with_step_timeout(async {
         let key = ClusterKey::generate();
@@ -80,7 +81,8 @@ async fn assert_one_pool_serves(providers: &[Provider]) {
             assert_eq!(&grant.seal().await[..], &data[..]);
             connections.push((client_end, server_end));
         }
-        // A grant is invalid on another connection, although both share the pool.
+        // A grant is valid only on the connection that issued it, even if another connection uses
+        // the same pool.
         let [(_, shm_server_end), (tcp_client_end, _), ..] = &connections[..] else {
             panic!("expected at least two connections")
         };

@@ -21,7 +21,8 @@ pub struct ListQuery {
     /// The previous page's [`Listing::continuation`], which takes precedence over `after`.
     pub continuation: Vec<(&'static str, String)>,
     pub limit: u32,
-    /// Makes a tenfour reject the listing if the bucket is itself being imported.
+    /// Sends `IMPORT_HEADER`. If the remote is a tenfour cluster, it then rejects the listing if
+    /// its own bucket is still being imported.
     pub is_for_import: bool,
 }
 
@@ -31,7 +32,7 @@ pub struct Listing {
     /// In key order, with each key's newest version first.
     pub versions: Vec<ListedVersion>,
     pub prefixes: Vec<String>,
-    /// The query parameters of the next page; empty on the last page.
+    /// The query parameters that request the next page; empty on the last page.
     pub continuation: Vec<(&'static str, String)>,
 }
 

@@ -51,7 +51,8 @@ impl ObjectHead {
                 headers.0.push(header);
             }
         }
-        // Validate first, because `split` silently drops retention headers that it cannot parse.
+        // Validate first, because `attributes::split` silently drops retention headers that it
+        // cannot parse.
         attributes::parse_attributes(&headers)
             .map_err(|error| invalid_response(error.message()))?;
         let (headers, attributes) = attributes::split(headers);
@@ -73,7 +74,8 @@ impl ObjectHead {
     }
 }
 
-/// Parses base64, followed by `-` and the part count for a composite checksum.
+/// Parses a checksum header: a base64 value, followed by `-` and the part count if the checksum is
+/// composite.
 fn parse_checksum(kind: ChecksumKind, text: &str) -> Option<Checksum> {
     let (encoded_value, parts) = match text.split_once('-') {
         Some((encoded_value, parts)) => (encoded_value, Some(parts.parse().ok()?)),

@@ -1,4 +1,5 @@
-//! Updates the tags and locks of versions that are already here, after changes at the source.
+//! Updates the tags and Object Lock settings of versions that were already imported, if they have
+//! since changed at the source.
 
 use super::copy::{SourceObject, validated_headers};
 use super::history::SourceVersion;
@@ -10,7 +11,8 @@ use tenfour_ops::transfer::AuthorizedBucket;
 use tenfour_types::{Attributes, ObjectKey};
 
 impl Import {
-    /// Gives a copy the source's current tags and locks, unless a client has changed them here.
+    /// Gives an imported version the source's current tags and Object Lock settings, unless a
+    /// client has changed them locally.
     pub(super) async fn update_attributes(
         &self,
         key: &ObjectKey,
@@ -50,7 +52,8 @@ impl Import {
     }
 }
 
-/// Names the first of legal hold, retention and tags that differs.
+/// Compares legal hold, retention and tags, in that order, and returns the name of the first that
+/// differs.
 pub(super) fn different_attribute(source: &Attributes, local: &Attributes) -> Option<&'static str> {
     // Some stores keep only whole seconds.
     let retention = |attributes: &Attributes| {

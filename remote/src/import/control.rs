@@ -17,15 +17,17 @@ use tenfour_types::{BucketId, CommandId, ConfigVersion, Headers, LeaseId, Object
 
 /// Maximum number of attempts to remove tombstones while the configuration keeps changing.
 const CONFLICTS_MAX: usize = 100;
-/// Age at which a multipart upload that was started for a client's request counts as abandoned.
+/// Age at which the multipart upload of a copy that a client's request triggered counts as
+/// abandoned.
 const ABANDONED_AFTER_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// Selects which of the import's multipart uploads to abort.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Uploads {
     All,
-    /// The uploads of earlier runs of the job, and any older than `ABANDONED_AFTER_MS`. The rest may
-    /// still be in progress on another gateway.
+    /// The uploads left by earlier runs of the background job, and any older than
+    /// `ABANDONED_AFTER_MS`. The others were triggered by client requests, and may still be in
+    /// progress on another gateway.
     Abandoned,
 }
 
@@ -103,7 +105,8 @@ pub async fn forget_deletions(
     clear_tombstones(metadata, bucket).await
 }
 
-/// Removes a bucket's tombstones and import progress, unless its settings say to keep them.
+/// Removes a bucket's tombstones and import progress. Does nothing while the bucket has the setting
+/// `TOMBSTONES_DOCUMENT`.
 pub async fn clear_tombstones(metadata: &Metadata, bucket: BucketId) -> Result<(), OpError> {
     'attempts: for _ in 0..CONFLICTS_MAX {
         let config = metadata.refresh_config().await?;
@@ -131,8 +134,8 @@ pub async fn clear_tombstones(metadata: &Metadata, bucket: BucketId) -> Result<(
 }
 
 impl Import {
-    /// Starts the import, or changes the settings of the running one. A new pass number makes the
-    /// job start over. In effect on every gateway when this returns.
+    /// Starts the import, or changes the settings of the running one. A new `pass` value makes the
+    /// job start over. The settings are in effect on every gateway when this returns.
     pub async fn start(&self) -> Result<(), OpError> {
         let (backend, bucket) = (&*self.backend, self.bucket.id);
         // A crash may have left the tombstones of a finished import.
@@ -142,8 +145,9 @@ impl Import {
         set_document(backend, bucket, IMPORT_DOCUMENT, Some(text)).await
     }
 
-    /// Cuts the link to the source, and aborts the import's uploads. Deletions still leave
-    /// tombstones for a later import, until [`forget_deletions`] is called.
+    /// Ends the import, so that the bucket no longer uses the source, and aborts the import's
+    /// uploads. Deletions still leave tombstones, so that a later import does not restore deleted
+    /// keys, until [`forget_deletions`] is called.
     pub async fn detach(&self) -> Result<(), OpError> {
         set_document(&*self.backend, self.bucket.id, IMPORT_DOCUMENT, None).await?;
         self.abort_uploads(Uploads::All).await
@@ -163,8 +167,8 @@ impl Import {
             }))
     }
 
-    /// Aborts the multipart uploads of interrupted copies. They differ from clients' uploads by their
-    /// imported version id.
+    /// Aborts the multipart uploads of interrupted copies. Unlike clients' uploads, their headers
+    /// carry an imported version id.
     pub(super) async fn abort_uploads(&self, selection: Uploads) -> Result<(), OpError> {
         for group in self.metadata.index_groups() {
             let mut after = None;

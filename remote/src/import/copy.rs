@@ -30,7 +30,8 @@ use tenfour_types::{
 
 /// Number of parts of one object that are copied at once.
 const CONCURRENT_PARTS: usize = 4;
-/// Internal header that marks the uploads of the background job. The object does not get it.
+/// Internal header that marks the multipart uploads of the background job. It is not stored with
+/// the completed object.
 pub(super) const JOB_HEADER: &str = "x-tenfour-job";
 
 /// Reads or copies one version of an object at the source.
@@ -70,7 +71,8 @@ impl SourceObject<'_> {
         Ok(head)
     }
 
-    /// Fetches the tags even without `x-amz-tagging-count`, which some stores send only for a GET.
+    /// Fetches the object's tags after a HEAD request, even if the response had no
+    /// `x-amz-tagging-count`: some stores send that header only for a GET.
     pub(super) async fn add_tags_after_head(
         &self,
         head: &mut ObjectHead,
@@ -351,7 +353,9 @@ impl SourceObject<'_> {
         ))
     }
 
-    /// Verifies the digests of the whole object. Returns them with the checksums to store.
+    /// Verifies the whole object's computed digests against the source's. If the source has none
+    /// that can be compared, reads the object a second time instead. Returns the ETag and the
+    /// checksums to store.
     async fn verify(
         &self,
         computed: BodySummary,
@@ -382,7 +386,8 @@ impl SourceObject<'_> {
             ));
         }
         let etag = checksum::multipart_etag(parts.iter().map(|(_, summary)| summary.etag));
-        // Not every store says whether a checksum is composite, so both kinds are computed.
+        // Not every store says whether a checksum is composite or covers the full object, so
+        // compute both forms.
         let mut computed_checksums = Vec::new();
         for kind in expected_digests.checksum_kinds() {
             let part_checksums: Vec<_> = parts
@@ -537,8 +542,9 @@ impl ExpectedDigests {
         }
     }
 
-    /// Compares the computed ETag and checksums with the source's. Returns the checksums to store,
-    /// and whether the source had anything to compare with.
+    /// Compares the computed ETag and checksums with the source's, and fails on a mismatch. Returns
+    /// the checksums to store, and whether the data was verified; `false` means that the source had
+    /// no digest that could be compared.
     fn compare(
         &self,
         etag: ETag,
@@ -549,7 +555,8 @@ impl ExpectedDigests {
                 "the downloaded data does not match its {name} at the source"
             ))
         };
-        // Without the part boundaries, neither a multipart ETag nor a composite checksum can be computed.
+        // The source's multipart ETag and composite checksums are comparable only if the object was
+        // copied with the same parts.
         let has_same_part_count = self
             .etag
             .is_some_and(|expected| expected.parts == etag.parts);
@@ -584,7 +591,7 @@ struct Download<'a> {
     pace: &'a Pace,
     /// `None` for a part, because parts are verified together when the upload is completed.
     verification: Option<(&'a SourceObject<'a>, ExpectedDigests)>,
-    /// The cause of a failure, which `SourceError` cannot express.
+    /// The actual cause of a failure. The PUT sees only `SourceError::Truncated`.
     error: Option<ImportError>,
 }
 

@@ -6,7 +6,7 @@ use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{ETag, ForeignId, ObjectKey, VersionId};
 
 /// Number of low bits in an imported version's `order` (its sort position) that distinguish
-/// versions with the same millisecond timestamp.
+/// versions with the same millisecond timestamp. The timestamp fills the remaining bits.
 const TIE_BREAK_BITS: u32 = 16;
 /// Size of the first listing page when one key is looked up. It is small, because entries for other
 /// keys are discarded.
@@ -35,8 +35,9 @@ pub(super) struct History {
 
 impl History {
     /// Derives each version's `order` from its timestamp, so that all gateways compute the same
-    /// value. A version written to the source later sorts as newer than those already copied.
-    /// Ties are counted from the oldest version, so that a new one never changes an older one's order.
+    /// value, and a version written to the source later sorts as newer than those already copied.
+    /// Versions with equal timestamps are numbered from the oldest, so that adding a version never
+    /// changes the `order` of an older one.
     fn new(key: &str, listed_versions: &[ListedVersion]) -> Result<Self, ImportError> {
         let object_key =
             ObjectKey::new(key).map_err(|error| ImportError::Rejected(error.to_string()))?;
@@ -248,7 +249,8 @@ impl Import {
             is_for_import: true,
             ..query.clone()
         };
-        // MinIO rejects a marker outside the prefix.
+        // MinIO rejects a start marker that is outside the prefix. Drop a marker that sorts before
+        // the prefix; if it sorts after, nothing is left to list.
         if let Some(after) = query
             .after
             .take_if(|after| !after.starts_with(&query.prefix))

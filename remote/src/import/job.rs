@@ -1,8 +1,8 @@
 //! The background copy: one pass over the source in key order, with checkpoints.
 //!
-//! Keys are copied concurrently, but counted in order, so a checkpoint covers only keys that are
-//! done. Copies are idempotent, so it does no harm if a gateway repeats the keys after a checkpoint,
-//! or if two gateways run the job for a moment.
+//! Keys are copied concurrently, but their results are added to the progress in key order, so a
+//! checkpoint covers only keys that are done. Copies are idempotent, so it is harmless if a gateway
+//! copies the keys after the last checkpoint again, or if two gateways briefly both run the job.
 
 use super::control::{Uploads, record_progress};
 use super::history::{History, SourceScan};
@@ -20,9 +20,9 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
-/// Weight of the last interval in the reported rates.
+/// Weight of the latest checkpoint interval in the moving averages of the reported rates.
 const RATE_SMOOTHING: f64 = 0.2;
-/// How many keys may be started after the oldest one that is not done.
+/// Maximum number of keys that may be started ahead of the oldest unfinished key.
 const WINDOW_KEYS: usize = 4096;
 /// Pauses before the retries of a key.
 const RETRY_DELAYS: [Duration; 3] = [
@@ -30,7 +30,7 @@ const RETRY_DELAYS: [Duration; 3] = [
     Duration::from_secs(1),
     Duration::from_secs(3),
 ];
-/// Number of failed keys that the progress names. All are logged.
+/// Maximum number of failed keys listed in the import's progress. All failures are logged.
 const LISTED_FAILURES_MAX: usize = 20;
 
 /// The result for one key.
@@ -42,7 +42,8 @@ struct KeyReport {
     failure: Option<ImportError>,
 }
 
-/// The copy of one key, which stops when this is dropped. An error interrupts the pass.
+/// The task that copies one key; aborted when this is dropped. If it returns an error, the whole
+/// pass is interrupted.
 struct KeyTask(JoinHandle<Result<KeyReport, ImportError>>);
 
 impl Drop for KeyTask {
@@ -110,7 +111,7 @@ impl Import {
         Ok(())
     }
 
-    /// Returns only if a checkpoint fails.
+    /// Stores the progress every `CHECKPOINT_INTERVAL`. Returns only if that fails.
     async fn write_checkpoints(
         &self,
         progress: &Mutex<ImportProgress>,
@@ -133,7 +134,7 @@ impl Import {
             checkpoint.done_bytes = resumed_bytes.saturating_add(pace.received_bytes());
             [checkpoint.versions_per_second, checkpoint.bytes_per_second] =
                 new_rates.map(|rate| rate.round() as u64);
-            // An outage is over only once something has been copied again.
+            // Keep reporting the last error until something has been copied again.
             if new_totals != last_totals {
                 progress.lock().error.clear();
                 checkpoint.error.clear();
@@ -211,7 +212,8 @@ impl Import {
                             }),
                         }
                     });
-                    // The receiver is dropped only together with this future.
+                    // Ignore the result: the receiver lives as long as this future, so the send
+                    // cannot fail.
                     drop(tasks.send(KeyTask(task)).await);
                 }
                 Ok(())
@@ -223,8 +225,9 @@ impl Import {
         }
     }
 
-    /// Copies a key, with retries. The key is reported as failed if the error persists while the
-    /// source and this cluster respond. Any other error is returned, and interrupts the pass.
+    /// Copies a key, with retries. If the retries fail although the source and this cluster are
+    /// available, the key is reported as failed in the `KeyReport`. An error that would affect
+    /// every key is returned instead, and interrupts the pass.
     async fn copy_key(
         &self,
         mut history: History,
@@ -283,10 +286,11 @@ impl Import {
 }
 
 /// Whether an error comes from the state of the cluster or the bucket, such as an outage, a quota
-/// or a missing encryption key. Skipping the key would then only make the next one fail.
+/// or a missing encryption key. Skipping the key would not help, since the next key would fail too.
 ///
-/// `Metadata` errors do not count, because they include rejections of one key's command. An outage
-/// of the metadata service fails the query that follows each attempt, or the next checkpoint.
+/// `Metadata` errors do not count, because they include rejections of a single key's command. An
+/// outage of the metadata service still interrupts the pass: it fails the `key_state` query after
+/// each attempt, or the next checkpoint.
 fn affects_all_keys(error: &OpError) -> bool {
     let is_metadata_error = matches!(
         error,

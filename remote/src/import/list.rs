@@ -33,7 +33,7 @@ type Page<E> = (ConfigVersion, Vec<E>, bool);
 #[async_trait::async_trait]
 trait Entry: Clone + Send + Sync {
     const HAS_VERSIONS: bool;
-    /// Returns the key or common prefix, and the version.
+    /// Returns the entry's sort position: its key or common prefix, and its version id.
     fn position(&self) -> (&str, VersionId);
     fn prefix(prefix: String) -> Self;
     /// Returns the entries for a source key that have not been deleted or replaced locally.
@@ -181,7 +181,8 @@ impl Import {
         mut request: VersionsRequest,
     ) -> Result<(ConfigVersion, VersionPage), ImportError> {
         let mut source_entries = Vec::new();
-        // The previous page may have ended within a key's history.
+        // The previous page may have ended partway through a key's versions. The source scan starts
+        // after that key, so collect the key's remaining source versions here.
         if let Some((key, Some(marker))) = &mut request.after
             && let Some(key_suffix) = key.strip_prefix(&request.prefix)
             && request
@@ -317,7 +318,7 @@ fn etag_or_zero(version: &SourceVersion) -> ETag {
 }
 
 /// Merges the local and source entries, up to the last position that both listings cover. If both
-/// have a version, the local entry wins. Returns the entries, and whether more follow.
+/// list the same version, the local entry wins. Returns the entries, and whether more follow.
 fn merge<E: Entry>(
     (local_entries, has_more_local): (Vec<E>, bool),
     (source_entries, source_end): (&[E], Option<&str>),

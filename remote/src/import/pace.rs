@@ -6,9 +6,11 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep_until};
 
-/// Pipeline memory that the transfers of one job may hold, in MiB. The rest is left to clients.
+/// Gateway buffer memory that the transfers of one job may hold, in MiB. The rest is left for
+/// client requests.
 const MEMORY_MIB: usize = 128;
-/// What a transfer of any size counts for: about one stripe with its parity.
+/// The most that one transfer is charged against the memory budget, however large it is: about one
+/// stripe with its parity.
 const TRANSFER_MIB_MAX: u64 = 16;
 /// How long unused bandwidth accumulates for a burst.
 const BURST: Duration = Duration::from_millis(100);
@@ -17,7 +19,7 @@ const STEPS_PER_SECOND: u64 = 10;
 
 pub(super) struct Pace {
     bytes_per_second: Option<u64>,
-    /// The time by which the rate limit allows all bytes received so far.
+    /// The time at which the bytes received so far will have been paid for at the rate limit.
     due_at: Mutex<Instant>,
     memory: Semaphore,
     received_bytes: AtomicU64,
@@ -37,7 +39,8 @@ impl Pace {
         self.bytes_per_second.is_some()
     }
 
-    /// Waits until a transfer of this size may start.
+    /// Waits until the memory budget allows a transfer of this size. Hold the permit during the
+    /// transfer.
     pub(super) async fn admit(&self, bytes: u64) -> Option<SemaphorePermit<'_>> {
         self.memory
             .acquire_many((bytes >> 20).min(TRANSFER_MIB_MAX) as u32)
@@ -62,7 +65,8 @@ impl Pace {
         }
     }
 
-    /// Waits until the rate limit allows for bytes that were just received.
+    /// Charges bytes that were just received to the rate limit, and sleeps until the transfer is
+    /// back within it.
     pub(super) async fn throttle(&self, bytes: usize) {
         if let Some(rate) = self.bytes_per_second {
             let due_at = {

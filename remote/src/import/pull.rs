@@ -25,8 +25,9 @@ impl Drop for Claim<'_> {
 }
 
 impl Import {
-    /// Copies the versions of `history` that are missing. Stops at the first failure, so that no
-    /// version arrives before a newer one. The job also updates the tags and locks of the others.
+    /// Copies the versions of `history` that are missing locally. Stops at the first failure, so
+    /// that no version is imported before a newer one. The background job also updates the tags and
+    /// Object Lock settings of the versions that are already imported.
     pub(super) async fn pull(
         &self,
         history: &History,
@@ -47,8 +48,9 @@ impl Import {
         Ok(())
     }
 
-    /// Pulls for a request, without the job's rate limit. The pull continues after `max_wait`, and
-    /// if the client disconnects, so that a retry finds the object.
+    /// Pulls a key for a client's request, without the job's rate limit. If `max_wait` expires or
+    /// the client disconnects, a pull that has started continues in the background, so that the
+    /// client's retry finds the object.
     pub(super) async fn pull_on_demand(
         &self,
         history: History,
@@ -72,7 +74,8 @@ impl Import {
         }
     }
 
-    /// Starts a pull in the background, unless too many are running; the job then does it later.
+    /// Starts a pull in the background, unless the key is already being pulled or too many pulls
+    /// are running. The job copies any key that is skipped.
     pub(super) fn pull_early(&self, history: History, state: ImportedKey) {
         let is_running = history.versions.iter().any(|version| {
             let copy = self.copy_id(&history.key, version.id, false);

@@ -24,8 +24,9 @@ const COPY_FIRST_BYTES_MAX: u64 = 1 << 20;
 const COPY_FIRST_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Import {
-    /// Serves an authorized read that found nothing locally. Returns `None` if the local state is
-    /// now authoritative, in which case the caller must repeat the local lookup.
+    /// Serves an authorized read that found nothing locally. Returns `None` if the source has
+    /// nothing more to add, for example because the object has just been copied. The caller must
+    /// then repeat the local lookup.
     pub async fn read(
         &self,
         key: &ObjectKey,
@@ -137,7 +138,8 @@ impl Import {
                 parts: None,
             }),
             modified_ms: version.modified_ms,
-            // The checksum of a partial response may be that of a part.
+            // Report checksums only for the whole object: those of a partial response may cover
+            // just one part.
             checksums: if range == (0, size) {
                 head.checksums
             } else {
@@ -216,7 +218,8 @@ fn parse_content_range(text: &str) -> Option<(u64, u64)> {
     (start < end).then_some((start, end))
 }
 
-/// The source's response, which must have exactly the announced length.
+/// The body of the source's response. Reading fails if it ends early, or if a chunk overruns the
+/// expected length.
 struct SourceBody {
     response: Response,
     remaining_bytes: u64,

@@ -16,7 +16,8 @@ struct Setting {
     /// The expected XML root element; empty for JSON. It is checked because a store that does not
     /// support the setting may return a bucket listing instead.
     root: &'static str,
-    /// The setting is in use only if it has this element.
+    /// The setting counts as configured only if its XML contains this element; empty if no element
+    /// is required.
     required_element: &'static str,
     /// The reason why this setting is never copied, or `None` if it can be copied.
     skip_reason: Option<&'static str>,
@@ -43,7 +44,8 @@ const OBJECT_LOCK: Setting = setting(
     "ObjectLockEnabled",
     None,
 );
-/// The policy is last, because it may deny further changes.
+/// All other settings, in the order in which they are copied. The bucket policy is last, because it
+/// may deny further changes.
 const OTHER_SETTINGS: [Setting; 12] = [
     setting(
         "encryption",
@@ -159,8 +161,9 @@ impl S3Bucket<'_> {
     }
 }
 
-/// Copies the settings that `existing_settings` lacks. Fails if versioning or object lock cannot be
-/// copied, because the imported versions depend on them.
+/// Copies the source bucket's settings, except those that the destination bucket already has
+/// (`existing_settings`). Fails if versioning or Object Lock cannot be copied, because the imported
+/// versions depend on them.
 pub async fn copy_settings(
     source: S3Bucket<'_>,
     target: S3Bucket<'_>,

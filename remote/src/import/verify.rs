@@ -31,11 +31,12 @@ pub struct Comparison {
     pub different: u64,
     /// Versions that were imported and later deleted at the source.
     pub only_here: u64,
-    /// The first missing or different versions.
+    /// The first `LISTED_PROBLEMS_MAX` missing or different versions.
     pub problems: Vec<Problem>,
-    /// Equal except for tags or locks, in keys that clients have changed here. This is not an error.
+    /// Versions that differ only in tags or Object Lock settings, and whose key a client has
+    /// changed locally. This is not an error.
     pub different_attributes: u64,
-    /// The first versions whose tags or locks differ.
+    /// The first `LISTED_PROBLEMS_MAX` of the versions counted in `different_attributes`.
     pub warnings: Vec<Problem>,
 }
 
@@ -71,9 +72,10 @@ impl Comparison {
 }
 
 impl Import {
-    /// Compares ids, kinds, sizes, ETags and times. If `should_compare_data` is set, also reads
-    /// both copies, and compares their metadata and bytes. Tags and locks cost two requests for
-    /// each version, so they are compared only then, or if the bucket has Object Lock.
+    /// Compares each version's id, kind (object or delete marker), size, ETag and modification
+    /// time. If `should_compare_data` is set, also reads both copies, and compares their metadata
+    /// and bytes. Tags and Object Lock settings cost two requests per version, so they are compared
+    /// only if `should_compare_data` is set or the bucket has Object Lock.
     pub async fn verify(
         &self,
         should_compare_data: bool,

@@ -1,4 +1,5 @@
-//! Prepares changes whose result depends on versions that may not have been imported yet.
+//! Prepares client writes and deletes whose result depends on versions that may not have been
+//! imported yet.
 //!
 //! An unconditional PUT or a new delete marker needs no preparation, because it is newer than any
 //! version that can be imported. Both succeed while the source is down, as does an unconditional
@@ -23,10 +24,10 @@ pub enum Dependency {
     Absence,
     /// This version must have been imported. `None` means the current version.
     Version(Option<VersionRef>),
-    /// Like `Version`, and the key gets a deferred tombstone, which records a change of its tags or
-    /// locks.
+    /// Like `Version`. In addition the key gets a deferred tombstone, which deletes nothing, but
+    /// records that a client has changed the key's tags or Object Lock settings.
     Attributes(Option<VersionRef>),
-    /// The key must have a tombstone.
+    /// The key must get a tombstone, so that its versions at the source are never imported.
     Tombstone,
     /// All versions must have been imported, and the key gets a tombstone if the deletion succeeds.
     HistoryAndTombstone,
@@ -73,8 +74,8 @@ impl Dependency {
     }
 
     /// Adds the tombstone that the command needs, if any. `authorizer` must check the client's
-    /// permissions, because a tombstone deletes a key that has not been imported yet. After a
-    /// crash, the key is either deleted or still complete.
+    /// permissions, because a tombstone in effect deletes a key that has not been imported yet. A
+    /// crash between this and the command leaves the key either deleted or with all its versions.
     pub async fn add_tombstone(
         self,
         backend: &dyn Backend,
@@ -99,7 +100,8 @@ impl Dependency {
 }
 
 impl Import {
-    /// Fetches from the source what a command depends on. [`Dependency::add_tombstone`] must follow.
+    /// Fetches from the source what a command depends on. The caller must then call
+    /// [`Dependency::add_tombstone`] before it commits the command.
     pub async fn prepare(&self, key: &ObjectKey, dependency: Dependency) -> Result<(), OpError> {
         let result = match dependency {
             Dependency::Absence => match self.exists_only_at_source(key).await {

@@ -1,6 +1,7 @@
-//! Recognizes the result of an interrupted attempt at a store that assigns its own version ids.
-//! The key's newest version there may instead be the replica of another version that was sent in
-//! the meantime, and adopting that would lose this one.
+//! Checks whether a version at the destination is the replica that an interrupted attempt created,
+//! so that it can be adopted instead of sent again. This is needed for stores that assign their own
+//! version ids. The key's newest version there may instead be the replica of another version, sent
+//! in the meantime. Adopting that one would leave the task's version unreplicated.
 
 use super::destination::Target;
 use super::failure::Failure;
@@ -52,8 +53,8 @@ pub(super) async fn is_replica(
     Ok(candidate_hash.finalize() == original_hash.finalize())
 }
 
-/// Whether `candidate` has the user metadata of `original`. Only values are compared, because
-/// stores rewrite names, and drop entries without a value.
+/// Whether `candidate` has all the user metadata values of `original`. Names and empty values are
+/// ignored, because stores rewrite names and drop entries without a value.
 fn has_metadata(candidate: &Headers, original: &Headers) -> bool {
     metadata_values(original).all(|value| metadata_values(candidate).any(|other| other == value))
 }

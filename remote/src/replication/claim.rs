@@ -1,5 +1,6 @@
-//! A gateway's temporary, exclusive right to send a version. The claim also records what the next
-//! gateway must know if this one is killed.
+//! A claim is a gateway's temporary, exclusive right to send a version. It also records what
+//! another gateway needs to take over if this one is killed: the destination's newest version id
+//! before the attempt, and the multipart upload id.
 
 use super::failure::Failure;
 use super::source::Source;
@@ -10,8 +11,8 @@ use tenfour_types::{BucketId, ObjectKey, Scaled as _};
 use tokio::sync::Mutex;
 use tokio::time::sleep;
 
-/// How long a claim lasts without renewal. It is also the time that the last request of a killed
-/// gateway has to take effect before another gateway looks for its result.
+/// How long a claim lasts without renewal. If a gateway is killed, its last request has this long
+/// to take effect at the destination before another gateway checks for the result.
 const CLAIM_DURATION: Duration = Duration::from_secs(15);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(4);
 
@@ -22,8 +23,8 @@ pub(super) struct Claim<'a> {
     attempt: Mutex<Attempt>,
 }
 
-/// Excludes this gateway's other lanes from a key, which a claim does not. Two lanes can have the
-/// same key while a metadata group splits.
+/// Keeps this gateway's other lanes from working on a key; a `Claim` excludes only other gateways.
+/// Two lanes can have the same key while a metadata group splits.
 pub(super) struct KeyLock<'a> {
     source: &'a Source,
     key: (BucketId, ObjectKey),

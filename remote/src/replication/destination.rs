@@ -19,7 +19,8 @@ pub(super) const VERSION_ID_HEADER: &str = "x-amz-version-id";
 pub(super) struct Target {
     client: Arc<RemoteClient>,
     pub(super) destination: Destination,
-    /// Set if the bucket is in a tenfour cluster.
+    /// Identifies the bucket if it is in a tenfour cluster (see `FINGERPRINT_HEADER`); `None` for
+    /// other stores.
     fingerprint: Option<String>,
     is_minio: bool,
 }
@@ -83,7 +84,8 @@ impl Target {
         match response.status {
             200 => Ok(Lookup::Object(Box::new(response))),
             status if status == 405 || (status == 404 && is_marker) => Ok(Lookup::Marker),
-            // 400 is for an id in the format of an earlier destination.
+            // 400 means that the store rejects the id's format: the id came from an earlier
+            // destination.
             400 | 404 => Ok(Lookup::Missing),
             _ => Err(response.into_error().await),
         }
@@ -93,7 +95,8 @@ impl Target {
         &self,
         key: &str,
     ) -> Result<Option<ListedVersion>, RemoteError> {
-        // A key sorts before all other keys that it is a prefix of.
+        // List with the key as the prefix. The key sorts before all longer keys, so its newest
+        // version is the first entry.
         let query = ListQuery {
             with_versions: true,
             prefix: key.to_owned(),
@@ -107,7 +110,7 @@ impl Target {
             .find(|version| version.key == key))
     }
 
-    /// Whether the bucket has a configuration, such as `replication`.
+    /// Whether the bucket has the given subresource configured, such as `replication`.
     async fn has_subresource(&self, name: &str) -> Result<bool, RemoteError> {
         match self.request(Method::GET, "").query(name, "").send().await {
             Ok(_) => Ok(true),

@@ -1,4 +1,4 @@
-//! Decides whether a version that was not sent stays pending, or is marked as failed.
+//! Classifies replication errors: the version either stays pending, or is marked as failed.
 
 use crate::client::RemoteError;
 use tenfour_kms::KeyError;
@@ -31,8 +31,9 @@ pub(super) enum Failure {
 }
 
 impl Failure {
-    /// The failure for `PreconditionFailed`. Replicas are sent without preconditions, so it comes
-    /// from another tenfour that will never store this version.
+    /// The failure to report when the destination responds with `PreconditionFailed`. Replicas are
+    /// sent without preconditions, so that response comes from another tenfour cluster that will
+    /// never store this version.
     pub(super) fn replica_rejected() -> Self {
         Self::Permanent(
             "the destination has a newer null version of the key, or has deleted the key during an import"
@@ -64,7 +65,8 @@ impl From<OpError> for Failure {
             OpError::Read(ReadError::NoSuchKey | ReadError::NoSuchVersion) | OpError::NoSuchKey => {
                 Self::Superseded
             }
-            // These concern the gateway or its key service, and so all encrypted versions.
+            // These errors are caused by the gateway or its key service, not by this version. They
+            // affect all encrypted versions until an operator fixes the cause.
             OpError::Key(
                 KeyError::Unavailable(_)
                 | KeyError::Denied(_)

@@ -26,7 +26,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between checks that the destination still has versioning enabled.
 const TARGET_TTL: Duration = Duration::from_secs(30);
-/// Minimum interval between changes of the reported error.
+/// Minimum interval between updates of the error shown in the replication status. An error is also
+/// kept for at least this long before a success clears it.
 const ERROR_TTL: Duration = Duration::from_secs(10);
 
 /// The result of sending a key's versions.
@@ -36,7 +37,7 @@ pub(super) struct Lane {
     source: Source,
     group: MetaGroupId,
     backlog: ReplicationBacklog,
-    /// The destination, and when it must be checked again.
+    /// The destination bucket, and the time at which its versioning status must be checked again.
     target: Option<(Arc<Target>, Instant)>,
     transfers: JoinSet<KeyResult>,
     keys_in_flight: HashMap<task::Id, ObjectKey>,
@@ -112,9 +113,9 @@ impl Lane {
             }
             return Ok(true);
         }
-        // Collect finished transfers before reading the page. Keys still in flight at this point
-        // are skipped below even if they finish meanwhile, because the page may list tasks that
-        // they have since completed.
+        // Collect finished transfers before reading the page. A key that is still in flight now is
+        // skipped below even if its transfer finishes meanwhile, because the page may still list
+        // tasks that the transfer has completed.
         while let Some(result) = self.transfers.try_join_next_with_id() {
             self.record_transfer_result(result);
         }
@@ -123,7 +124,9 @@ impl Lane {
         let (page, group_config_version) = metadata
             .replication_tasks(self.group, bucket, TaskState::Pending, cursor.clone())
             .await?;
-        // The page may have tasks that were queued for a newer destination, or by newer rules.
+        // The group has seen a newer configuration than `config`, so the page may hold tasks for
+        // another destination or for other rules. Start over if the bucket's replication settings
+        // have changed.
         if group_config_version > config.version {
             let settings = metadata.refresh_config().await?.bucket_settings(bucket);
             if ReplicationConfig::for_bucket(&settings).as_ref() != Some(&replication) {
@@ -189,8 +192,8 @@ impl Lane {
         match (result, key) {
             (Err(Failure::Temporary(error)), Some(key)) => {
                 self.last_error = Some((format!("{error} (key {key:?})"), Instant::now()));
-                // Force a check of the destination, so that an outage does not cause a failed
-                // attempt for every key.
+                // Check the destination again before sending more, so that an outage does not cause
+                // a failed attempt for every key.
                 self.target = None;
             }
             (Ok(()), _) => {
@@ -227,7 +230,8 @@ impl Lane {
         }
     }
 
-    /// Stores the last error in the backlog, so that the replication status shows it.
+    /// Stores the last error in the bucket's backlog in the metadata group, so that the replication
+    /// status shows it. Does so at most once per `ERROR_TTL`.
     async fn report_error(&mut self) -> Result<(), MetadataError> {
         let error = self
             .last_error
@@ -257,7 +261,8 @@ impl Lane {
     }
 }
 
-/// Sends a key's versions, oldest first, and stops at the first that stays pending.
+/// Sends a key's versions, oldest first. Stops at the first version that stays pending, so that no
+/// newer version overtakes it.
 async fn send_key(
     source: Source,
     target: Arc<Target>,

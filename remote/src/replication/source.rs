@@ -18,18 +18,19 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// Maximum number of versions that a gateway works on at a time, over all its lanes.
 const TRANSFERS_MAX: usize = 256;
-/// A gateway sends bodies of at most this many MiB at a time, so that a slow destination cannot
-/// take the memory that clients' reads need.
+/// Memory budget, in MiB, for the bodies that a gateway is sending, so that a slow destination
+/// cannot tie up the memory that clients' reads need.
 const SENDING_MIB_MAX: u32 = 96;
-/// The most that one body counts: a read holds only a few stripes, whatever its size.
+/// The most that one body is charged against `SENDING_MIB_MAX`: a read holds only a few stripes in
+/// memory, however large the body is.
 const BODY_MIB_MAX: u32 = 24;
 
-/// The gateway in which replication runs.
+/// What replication needs from the gateway in which it runs.
 #[async_trait::async_trait]
 pub trait Host: Backend {
     fn metadata(&self) -> &Metadata;
     fn lease_id(&self) -> LeaseId;
-    /// Returns the metadata groups whose background work this gateway does.
+    /// Returns the metadata groups whose background jobs are assigned to this gateway.
     async fn assigned_groups(&self) -> Result<Vec<MetaGroupId>, MetadataError>;
 }
 
@@ -54,7 +55,8 @@ impl Shared {
     }
 }
 
-/// A replicated bucket. It is read regardless of its policies.
+/// A local bucket that is being replicated. Replication reads it without checking its access
+/// policies.
 #[derive(Clone)]
 pub(super) struct Source {
     pub(super) shared: Arc<Shared>,
@@ -98,7 +100,8 @@ impl Source {
         }
     }
 
-    /// Opens `size` bytes at `offset` as plaintext. Hold the permit while reading.
+    /// Opens `size` bytes of the task's version at `offset`, decrypted if necessary. Hold the
+    /// returned memory permit while reading.
     pub(super) async fn read(
         &self,
         task: &Task,

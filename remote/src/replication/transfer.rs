@@ -1,10 +1,12 @@
-//! Brings one version up to date at the destination. Repeating this creates no duplicate:
+//! Creates or updates the replica of one version at the destination. Repeating this creates no
+//! duplicate:
 //!
-//! - Another tenfour stores a replica under the original's id, and at most once.
-//! - Any other store assigns its own ids. Before the first attempt, a claim records the id of the
-//!   key's newest version there. If a later attempt finds another version on top, with the same
-//!   content, it adopts that version. The id is then stored with the original, for later changes
-//!   of its tags and locks.
+//! - Another tenfour cluster stores a replica under the original's version id, at most once.
+//! - Any other store assigns its own version ids. Before the first attempt, a claim records the id
+//!   of the key's newest version there. If a later attempt finds that the newest version has
+//!   another id and the same content as the original, it adopts that version as the replica. The
+//!   replica's id is stored with the original, so that later changes of tags and Object Lock
+//!   settings can be sent to it.
 
 use super::adoption;
 use super::attributes::{self, active_retention};
@@ -28,7 +30,7 @@ use tenfour_types::{Attributes, EncryptionKind, Manifest};
 
 const NULL_VERSION_ID: &str = "null";
 
-/// The version that a task is about.
+/// The local version that a task replicates.
 enum Original {
     Marker {
         modified_ms: u64,
@@ -48,14 +50,16 @@ pub(super) struct Transfer<'a> {
 }
 
 impl Transfer<'_> {
-    /// Sends the version, and records the outcome. Succeeds if the task is no longer pending in its
-    /// present revision, so that the key's next version may follow.
+    /// Sends the version, and records the outcome in the queue. Succeeds if this revision of the
+    /// task was completed, cancelled or marked as failed, so that the key's next version may be
+    /// sent.
     pub(super) async fn run(&self) -> Result<(), Failure> {
         let _permit = self.source.shared.transfers.acquire().await;
         let _key_lock = KeyLock::acquire(self.source, &self.view.task)?;
         let (task, revision) = (&self.view.task, self.view.task.revision);
-        // The version was queued under an earlier configuration, or its attributes have changed
-        // since. It must not go to a destination that was never meant to have it.
+        // No rule covers the key any more: the task was queued under an earlier configuration, or
+        // by a change of the attributes of a version replicated under one. Cancel it, so that the
+        // version does not reach a destination that was never meant to have it.
         if !self.config.covers_key(self.key()) {
             let change = TaskChange::Cancel { revision };
             return self.source.change_task(task, change).await;
@@ -76,7 +80,8 @@ impl Transfer<'_> {
         self.view.task.key.as_str()
     }
 
-    /// Returns the replica's version id.
+    /// Creates or updates the replica. Returns its version id, or `None` if the destination has no
+    /// version for this delete marker.
     async fn replicate(&self) -> Result<Option<String>, Failure> {
         let (task, original) = (&self.view.task, self.read_original().await?);
         if self.target.renames_key(self.key()) {
@@ -106,7 +111,8 @@ impl Transfer<'_> {
                     .await?
             {
                 return match original {
-                    // Below a newer version, a marker changes nothing that a read returns.
+                    // Skip the delete marker: behind a newer version it would have no effect on
+                    // reads, but sent now it would hide that version.
                     Original::Marker { .. } => Ok(None),
                     Original::Object { .. } => Err(Failure::Permanent(
                         "the destination already has a newer version of the key, which this one \
@@ -125,7 +131,8 @@ impl Transfer<'_> {
             previous_id = newest_version.map(|newest| newest.version_id);
         }
         let result = self.create(&original, previous_id).await;
-        // A tenfour also rejects the replica if an earlier attempt has arrived since the lookup.
+        // A tenfour destination also responds with `PreconditionFailed` if an earlier attempt
+        // stored the replica after our lookup, so look it up again.
         if result == Err(Failure::replica_rejected())
             && let Some(id) = &known_id
             && self.update_existing(id, &original).await?
@@ -138,7 +145,8 @@ impl Transfer<'_> {
             Some(id) if id != NULL_VERSION_ID => Some(id),
             _ => self.id_of_unversioned_write(&original).await?,
         };
-        // Without a checksum, the upload could not carry the locks.
+        // S3 accepts Object Lock headers only with a checksum. The upload had none, so set the
+        // retention and legal hold now.
         if let (Original::Object { manifest, .. }, Some(id)) = (&original, &replica_id)
             && manifest.checksums.is_empty()
         {
@@ -147,15 +155,17 @@ impl Transfer<'_> {
         Ok(replica_id)
     }
 
-    /// Returns the replica's id after a write whose response had none. Fails if versioning was
-    /// suspended, because the key's next version would then overwrite this one.
+    /// Returns the replica's id after a write whose response had no version id, or the id `null`.
+    /// Fails if versioning has been suspended at the destination, because the key's next version
+    /// would then overwrite this one.
     async fn id_of_unversioned_write(
         &self,
         original: &Original,
     ) -> Result<Option<String>, Failure> {
         self.target.check_versioning().await?;
-        // MinIO adds no marker to a key without a current version, and keeps only a null version of
-        // a key that ends with a slash.
+        // MinIO returns no id in two cases although versioning is enabled: it adds no delete marker
+        // to a key without a current version, and it stores a key that ends with a slash only as a
+        // null version.
         if matches!(original, Original::Marker { .. }) {
             return Ok(None);
         }
@@ -166,8 +176,10 @@ impl Transfer<'_> {
         Ok(Some(id.to_owned()))
     }
 
-    /// Returns the id to look up at another tenfour. The plain id also finds the version from which
-    /// this one was imported. But `null` may be another version, which only its position tells apart.
+    /// Returns the version id under which to look up the replica in another tenfour cluster. This
+    /// is normally the plain S3 id, which also matches if the version was imported from that
+    /// cluster. But the destination's `null` version may be a different version. Unless its ETag
+    /// matches, use the long form of the id, which includes the version's sort position.
     async fn id_at_tenfour(&self, original: &Original) -> Result<String, Failure> {
         let id = self.view.task.version;
         Ok(if self.has_unambiguous_id(original).await? {
@@ -218,7 +230,7 @@ impl Transfer<'_> {
         }
     }
 
-    /// Whether a version at another store has the content of `original`.
+    /// Whether `candidate`, a version at a store other than tenfour, has the content of `original`.
     async fn is_replica(
         &self,
         candidate: &ListedVersion,
@@ -278,7 +290,8 @@ impl Transfer<'_> {
         Err(id_conflict())
     }
 
-    /// Whether a store that orders versions by arrival already has a newer version of the key.
+    /// Whether the destination already has the replica of a newer version of the key. This matters
+    /// for stores other than tenfour, which order versions by arrival.
     async fn has_newer_replica(&self) -> Result<bool, Failure> {
         let Some(newer_id) = &self.view.newer_replica_id else {
             return Ok(false);
@@ -287,7 +300,7 @@ impl Transfer<'_> {
         Ok(!matches!(lookup, Lookup::Missing))
     }
 
-    /// Creates the replica, and returns the version id of the response.
+    /// Creates the replica, and returns the version id that the destination responded with.
     async fn create(
         &self,
         original: &Original,
@@ -370,7 +383,7 @@ impl Transfer<'_> {
         attributes: &Attributes,
     ) -> Vec<(String, String)> {
         let rule = self.config.rule_for(self.key(), attributes);
-        // S3 accepts locks only together with a checksum.
+        // S3 accepts Object Lock headers only in a request that has a checksum.
         let can_lock = !manifest.checksums.is_empty();
         let storage_class = rule.and_then(|rule| rule.storage_class.as_ref());
         let sent_attributes = Attributes {

@@ -45,7 +45,7 @@ struct BodyProgress {
 }
 
 impl Upload<'_> {
-    /// Sends the version with one PUT. Returns the version id of the response.
+    /// Sends the version with one PUT. Returns the version id that the destination responded with.
     pub(super) async fn put(&self) -> Result<Option<String>, Failure> {
         let request = with_checksum(
             self.create_object_request(Method::PUT),
@@ -55,7 +55,8 @@ impl Upload<'_> {
         Ok(response.header(VERSION_ID_HEADER).map(str::to_owned))
     }
 
-    /// Sends the version as a multipart upload. Returns the version id of the response.
+    /// Sends the version as a multipart upload, after aborting any upload left by an earlier
+    /// attempt. Returns the version id that the destination responded with.
     pub(super) async fn put_parts(&self, claim: &Claim<'_>) -> Result<Option<String>, Failure> {
         let attempt = self.task.attempt.as_ref();
         if let Some(old_upload_id) = attempt.and_then(|attempt| attempt.upload_id.as_deref()) {
@@ -198,7 +199,7 @@ impl Upload<'_> {
         })
     }
 
-    /// Sends a request whose body is a range of the version.
+    /// Sends a request whose body is `size` bytes of the version's data, starting at `offset`.
     async fn send_range(
         &self,
         request: Request<'_>,

@@ -4,8 +4,9 @@
 //! The request states the number of items. The items follow in further messages. The gateway sends
 //! the items' results, in the same order, before its final reply.
 //!
-//! A gateway closes the connection on a message that it does not know. A client therefore first
-//! sends a HEAD of [`PROBE_RESOURCE`], which an older gateway rejects with `InvalidBucketName`.
+//! A gateway closes the connection when it receives an unknown message type. To detect batch
+//! support, a client therefore first sends a HEAD with [`PROBE_RESOURCE`] as the bucket name, which
+//! an older gateway rejects with `InvalidBucketName`.
 
 pub use super::request::{ReadItem, WriteItem};
 pub use super::response::ItemResult;
@@ -34,7 +35,7 @@ pub fn buffer_too_small_message(needed_bytes: u64) -> String {
     )
 }
 
-/// Returns the size of an item or result in a message.
+/// Returns the encoded size of an item or result, in bytes.
 pub fn encoded_bytes(item: &impl Serialize) -> usize {
     postcard::serialize_with_flavor(item, postcard::ser_flavors::Size::default())
         .unwrap_or(usize::MAX)

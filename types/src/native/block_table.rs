@@ -1,8 +1,9 @@
-//! Per-block checksums of a loaded copy, which is an object that a gateway holds in memory for
-//! one-sided reads. A client uses them to validate a read of any range.
+//! Per-block checksums of a loaded copy: an object that a gateway holds in memory so that clients
+//! can read it with one-sided RDMA. A client uses the checksums to validate a read of any range.
 //!
-//! Entries depend on the copy's random seed and on their position. If the memory is reused for
-//! another copy, that copy's data therefore fails the check, even together with its own table.
+//! Each table entry depends on the copy's random seed and on the block's position. If the memory is
+//! reused for another object, the new data therefore fails the check, even if the client also reads
+//! the new object's table.
 
 use crc_fast::{CrcAlgorithm, Digest};
 use serde::{Deserialize, Serialize};
@@ -13,8 +14,8 @@ const BLAKE3_ENTRY_BYTES: usize = 16;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum TableKind {
     /// A block's entry is the state of a running CRC-64/NVME at the end of that block, XORed with
-    /// the seed. The initial state is the seed. Any run of blocks is checked in one pass, with two
-    /// entries.
+    /// the seed. The initial state is the seed. Consecutive blocks are therefore checked in one
+    /// pass, with only two entries: the one before the first block, and that of the last block.
     Crc64,
     /// An entry is the first 16 bytes of a keyed BLAKE3 hash of its block.
     Blake3,
@@ -40,7 +41,7 @@ impl TableKind {
         size.div_ceil(self.block_bytes()) * self.entry_bytes()
     }
 
-    /// Writes the table of `data` to the start of `table`.
+    /// Computes the block checksums of `data` and writes them to the start of `table`.
     pub fn fill_table(self, seed: u64, data: &[u8], table: &mut [u8]) {
         let mut crc = Digest::new_with_init_state(CrcAlgorithm::Crc64Nvme, seed);
         let blocks = data.chunks(self.block_bytes()).enumerate();
@@ -72,7 +73,7 @@ pub struct BlockTable<B> {
     pub entries: B,
 }
 
-/// Checks a run of blocks that is supplied in chunks.
+/// Incrementally checks the CRC of consecutive blocks. The data may be supplied in several calls.
 pub struct CrcCheck {
     crc: Digest,
     expected_state: u64,
@@ -93,14 +94,15 @@ impl CrcCheck {
 }
 
 impl<B: AsRef<[u8]>> BlockTable<B> {
-    /// Extends a range within the object to the boundaries of its blocks.
+    /// Extends a byte range within the object to block boundaries.
     pub fn covering_blocks(&self, range: Range<usize>) -> Range<usize> {
         let block_bytes = self.kind.block_bytes();
         let end = range.end.next_multiple_of(block_bytes).min(self.size);
         range.start / block_bytes * block_bytes..end
     }
 
-    /// Returns `None` unless this is a CRC table that covers `blocks`, a range of whole blocks.
+    /// Starts a check of `blocks`, a block-aligned byte range. Returns `None` unless this is a CRC
+    /// table that covers the range.
     pub fn start_crc_check(&self, blocks: Range<usize>) -> Option<CrcCheck> {
         if self.kind != TableKind::Crc64 {
             return None;

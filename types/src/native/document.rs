@@ -42,7 +42,7 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
     })
 }
 
-/// Asserts that each vector matches the document.
+/// Asserts that each named byte string equals the test vector of that name in docs/PROTOCOL.md.
 pub(crate) fn assert_documented(vectors: &[(&str, &[u8])]) {
     let is_mismatch = |(name, bytes): &&(&str, &[u8])| vector(name) != hex(bytes);
     let mismatches: Vec<String> = vectors

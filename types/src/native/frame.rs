@@ -41,7 +41,7 @@ pub enum FrameError {
 pub struct FrameHeader {
     /// Length of the message.
     pub message_bytes: u32,
-    /// Sequence number within its direction.
+    /// Sequence number. Each direction of the connection counts separately.
     pub sequence: u64,
     pub mac: [u8; 32],
 }
@@ -89,7 +89,8 @@ pub struct Sealer {
 }
 
 impl Sealer {
-    /// Creates a sealer with the direction's key. The first message has number 0.
+    /// Creates a signer with the session key of the sending direction. The first message has
+    /// sequence number 0.
     pub fn new(key: [u8; 32]) -> Self {
         Self { key, sequence: 0 }
     }
@@ -119,7 +120,7 @@ pub struct Opener {
 }
 
 impl Opener {
-    /// Creates an opener with the direction's key.
+    /// Creates a verifier with the session key of the receiving direction.
     pub fn new(key: [u8; 32]) -> Self {
         Self { key, sequence: 0 }
     }

@@ -1,5 +1,6 @@
-//! Messages for open objects. A `Head` with [`super::VersionSelector::Open`] opens a handle. `Get`,
-//! `Head` and [`HandleOperation`]s use it through [`super::VersionSelector::Handle`].
+//! Messages for object handles, each of which pins one object version for repeated reads. A `Head`
+//! with [`super::VersionSelector::Open`] opens a handle. `Get`, `Head` and [`HandleOperation`]s
+//! refer to the handle with [`super::VersionSelector::Handle`].
 
 use crate::Remote;
 use serde::{Deserialize, Serialize};
@@ -8,7 +9,8 @@ use serde::{Deserialize, Serialize};
 pub const NO_SUCH_HANDLE: &str = "NoSuchHandle";
 /// Error code for an object that cannot be loaded for one-sided reads. Its handle remains usable.
 pub const ONE_SIDED_UNAVAILABLE: &str = "OneSidedUnavailable";
-/// Size of each grant of a loaded copy, except the last.
+/// Size of the memory ranges in which a client is granted access to an object in the gateway's
+/// memory. The last range may be shorter.
 pub const GRANT_BYTES: usize = 1 << 30;
 /// Maximum size of a loaded object. This limit keeps the list of grants within one message.
 pub const LOADED_OBJECT_BYTES_MAX: u64 = 512 << 30;
@@ -22,16 +24,19 @@ pub enum HandleOperation {
     Close,
 }
 
-/// How a client accesses a loaded copy and its [block table](super::block_table).
+/// How a client accesses the gateway's in-memory copy of an object, and the copy's [block
+/// table](super::block_table).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum CopyAccess {
-    /// A memfd, sent over the `shm` socket with `token`. It holds the data and then the table.
+    /// A memfd that holds the data followed by the block table. The gateway sends it over the `shm`
+    /// socket, tagged with `token`.
     Mapped {
         token: u64,
         /// Size of the memfd.
         bytes: u64,
     },
-    /// Read grants for consecutive ranges of [`GRANT_BYTES`].
+    /// RDMA read access to the data and the block table, each split into consecutive ranges of
+    /// [`GRANT_BYTES`].
     Granted {
         data: Vec<Remote>,
         table: Vec<Remote>,

@@ -53,7 +53,7 @@ const DIRECT_READS_MARKER: [u8; 8] = *b"DIRECTRD";
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Greeting {
     pub version: u8,
-    /// Random bytes, never reused. Markers replace up to 16 of them.
+    /// Random bytes, never reused. Capability markers may replace the first 8 and the last 8 bytes.
     pub nonce: [u8; 32],
 }
 
@@ -147,7 +147,7 @@ pub struct Login {
     pub date: String,
     /// The region that the gateway serves.
     pub region: String,
-    /// The secret derived with the label `client proof`.
+    /// Proves that the client has the signing key; see [`Secrets::client_proof`].
     pub proof: [u8; 32],
 }
 
@@ -158,7 +158,8 @@ impl Wire for Login {
 /// The gateway's response to a login. This is the last message without a frame header.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum LoginResponse {
-    /// The login succeeded. Holds the secret derived with the label `gateway proof`.
+    /// The login succeeded. Holds the proof that the gateway has the signing key; see
+    /// [`Secrets::gateway_proof`].
     Accepted([u8; 32]),
     /// Authentication failed, or the gateway is at capacity. This response is not authenticated.
     Rejected(super::Refusal),
@@ -267,8 +268,8 @@ impl TransportBinding {
     /// Creates the binding for a connection over the fabric provider `provider_name`.
     /// `channel_binding` is set if the connection is encrypted.
     ///
-    /// Returns `None` on a downgrade: the connection is plaintext, although this side wants
-    /// encryption and the peer supports it.
+    /// Returns `None` if the connection appears to have been downgraded: it is plaintext, although
+    /// this side wants encryption and the peer supports it.
     pub fn new(
         provider_name: &str,
         channel_binding: Option<[u8; 32]>,

@@ -41,8 +41,8 @@ pub use response::{
 };
 pub use versions::VersionSelector;
 
-/// The publicly known key for the fabric handshake with external clients. The key provides no
-/// security; the login that follows the handshake authenticates the client.
+/// The publicly known key for the connection handshake of the RDMA transport with external clients.
+/// The key provides no security; the login that follows the handshake authenticates the client.
 pub const PUBLIC_HANDSHAKE_KEY: [u8; 32] = *b"tenfour S3 door: not a secret!!!";
 /// The message of the `ServiceUnavailable` error with which a stopping gateway rejects new
 /// requests. A client switches gateways when it receives this exact text. A `ServiceUnavailable`
@@ -60,7 +60,7 @@ pub const FRAME_BODY_BYTES_MAX: usize = FRAME_BYTES_MAX - HEADER_BYTES;
 pub const SLOT_BYTES: usize = 64 << 10;
 /// Alignment of the object bytes that follow the message in a slot.
 pub const SLOT_ALIGN_BYTES: usize = 64;
-/// Maximum slots per connection.
+/// Maximum number of request slots per connection.
 pub const SLOTS_MAX: usize = 4;
 /// Maximum outstanding requests per connection.
 pub const REQUESTS_MAX: usize = 64;

@@ -21,7 +21,7 @@ pub enum ToGateway {
     Written {
         /// Request id of the PUT.
         id: u32,
-        /// The chunk number from the grant.
+        /// The chunk number from [`super::ToClient::WriteHere`].
         chunk: u32,
     },
     /// Continues the part list of an [`Operation::CompleteUpload`].
@@ -31,7 +31,7 @@ pub enum ToGateway {
         /// At most [`super::PARTS_PER_MESSAGE_MAX`].
         parts: Vec<NamedPart>,
     },
-    /// Grants the gateway credit for more listing messages.
+    /// Allows the gateway to send more messages of a listing (flow control).
     MoreEntries {
         /// Request id.
         id: u32,
@@ -55,8 +55,8 @@ pub enum ToGateway {
     /// A [`ToGateway::Request`] for a read that the gateway may turn into a direct read. Sent only
     /// after [`super::ToClient::DirectReads`].
     DirectRequest { id: u32, request: Request },
-    /// The response to [`super::ToClient::Assign`]: one grant for each chunk. An empty list cancels
-    /// the read.
+    /// The response to [`super::ToClient::Assign`]: write access to the client's memory for each
+    /// assigned chunk. An empty list cancels the read.
     Grants { id: u32, grants: Vec<ChunkGrant> },
 }
 
@@ -73,7 +73,8 @@ pub struct WriteItem {
     pub key: String,
     pub headers: Headers,
     pub precondition: Precondition,
-    /// The transfer mode is `Inline`: the client writes all bodies, concatenated, into one grant.
+    /// The transfer mode must be `Inline`. In a batch, this means that the client writes all
+    /// bodies, concatenated, into one buffer that the gateway grants.
     pub content: Content,
 }
 
@@ -167,7 +168,8 @@ pub enum Operation {
         start: From,
         /// Maximum number of keys and common prefixes.
         limit: u64,
-        /// Number of listing messages that the gateway may send before it needs more credit.
+        /// Number of listing messages that the gateway may send before it must wait for
+        /// [`ToGateway::MoreEntries`].
         window: u32,
     },
     /// Starts a multipart upload.
@@ -212,14 +214,14 @@ pub enum Operation {
     /// An operation on an open handle. Sent only if the gateway has opened a handle in this
     /// session.
     Handle(super::HandleOperation),
-    /// Reads a [batch](super::batch) of `count` objects into the client's memory, without padding.
-    /// Digests are CRCs if the gateway's greeting offers them.
+    /// Reads a [batch](super::batch) of `count` objects into the client's memory, one directly
+    /// after another. The results' digests are CRCs if the gateway's greeting offers CRC digests.
     GetMany {
         count: u32,
         destination: Option<Remote>,
     },
     /// Stores a [batch](super::batch) of `count` objects. Unless all objects are empty, the gateway
-    /// grants one chunk for their bodies.
+    /// grants one buffer into which the client writes all their bodies.
     PutMany { count: u32 },
 }
 
@@ -260,7 +262,7 @@ pub struct Conditions {
     pub unmodified_since: Option<i64>,
 }
 
-/// The value of `If-Match` or `If-None-Match`.
+/// The ETags that an `If-Match` or `If-None-Match` condition lists. Unrelated to object tags.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Tag {
     /// `*`
@@ -291,13 +293,13 @@ pub enum Precondition {
     Match(Vec<ETag>),
 }
 
-/// Describes the body of an object or part.
+/// The size, checksums and transfer mode of the body of an object or part.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Content {
     /// Size in bytes.
     pub size: u64,
-    /// BLAKE3 digest of the body. The digest is part of the message, so the message's MAC also
-    /// authenticates the body.
+    /// BLAKE3 digest of the body, or a [`super::crc64_digest`] if the gateway accepts those. The
+    /// digest is part of the message, so the message's MAC also covers the body.
     pub digest: [u8; 32],
     /// As in `Content-MD5`.
     pub md5: Option<[u8; 16]>,
@@ -312,7 +314,7 @@ pub struct Content {
 /// How the body of a PUT is transferred.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum TransferMode {
-    /// The body follows the message in the request's slot.
+    /// The body follows the message in the request slot to which the client wrote the request.
     Inline,
     /// The gateway grants its memory one chunk at a time ([`super::ToClient::WriteHere`]), and the
     /// client RDMA-writes the body into the chunks.

@@ -11,9 +11,9 @@ use std::fmt;
 pub enum ToClient {
     /// The first message after the login.
     Welcome(Welcome),
-    /// Grants memory for the next chunk of a push-mode PUT. Chunks are numbered from 0 and filled
-    /// in order. The client writes the object's remaining bytes, or as many as fit, to the start of
-    /// the grant, and then sends [`super::ToGateway::Written`].
+    /// Grants gateway memory for the next chunk of a push-mode PUT. Chunks are numbered from 0 and
+    /// filled in order. The client writes the object's remaining bytes, or as many as fit, to the
+    /// start of `remote`, and then sends [`super::ToGateway::Written`].
     WriteHere {
         /// Request id of the PUT.
         id: u32,
@@ -32,8 +32,9 @@ pub enum ToClient {
     Reply {
         /// Request id.
         id: u32,
-        /// A new grant for the slot in which the request arrived. The old grant has been revoked,
-        /// so the client cannot reuse the slot before it has this one. This provides flow control.
+        /// New write access to the request slot in which the request arrived. The previous access
+        /// has been revoked, so the client cannot reuse the slot until it receives this reply. This
+        /// provides flow control.
         slot: Option<Slot>,
         /// The fabric provider that the gateway uses to exchange shards with the nodes.
         fabric: String,
@@ -49,24 +50,25 @@ pub enum ToClient {
         /// Never empty.
         entries: Vec<VersionEntry>,
     },
-    /// The client must stop one-sided reads through these handles, whose grants are about to be
-    /// revoked. The handles themselves may still be open; the client finds out with its next
-    /// request on each.
+    /// The gateway is about to revoke access to its in-memory copies of these handles' objects, so
+    /// the client must stop one-sided reads of them. The next request on each handle tells the
+    /// client whether the handle is still open.
     Withdrawn { handles: Vec<u64> },
     /// The results of the next items of a [batch](super::batch).
     ItemResults { id: u32, results: Vec<ItemResult> },
     /// Offers direct reads. Precedes `Welcome`, and is sent only if the client's greeting announces
     /// support for direct reads.
     DirectReads(Offer),
-    /// The endpoints of a node's client listeners. Precedes the first `Assign` that names the node.
+    /// The endpoints on which a node accepts client connections. Precedes the first `Assign` that
+    /// names the node.
     NodeEndpoints {
         node: NodeId,
         endpoints: Vec<String>,
     },
-    /// Assigns chunks of a direct read to their writers, and asks for one grant per chunk
-    /// ([`super::ToGateway::Grants`]). After the first such message, the gateway no longer uses the
-    /// destination in the request. If a chunk is assigned a second time, its first node has failed,
-    /// and the client must revoke that node's grant.
+    /// Tells the client which node (or the gateway) will write each chunk of a direct read, and
+    /// asks for write access to each chunk ([`super::ToGateway::Grants`]). After the first such
+    /// message, the gateway no longer writes to the request's `destination`. If a chunk is assigned
+    /// a second time, the first node has failed, and the client must revoke that node's access.
     Assign { id: u32, chunks: Vec<Chunk> },
     /// Reports that consecutive chunks, starting at `offset`, have been written, and gives their
     /// digests.
@@ -81,7 +83,7 @@ impl Wire for ToClient {
     const NAME: &'static str = "message to a client";
 }
 
-/// The result of one item.
+/// The result of one item of a [batch](super::batch).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ItemResult {
     /// For a successful read, the offset of its data in the client's memory. For a
@@ -188,7 +190,8 @@ pub enum Response {
     },
     /// A handle was opened.
     Opened { handle: u64, object: ObjectInfo },
-    /// A handle's object is ready for one-sided reads.
+    /// The handle's object has been loaded into the gateway's memory, and is ready for one-sided
+    /// reads.
     Loaded {
         kind: super::block_table::TableKind,
         seed: u64,
@@ -281,14 +284,14 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// Whether a failed request can be retried.
+/// Whether a failed request can be retried, and whether it may have taken effect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Retry {
     /// A retry would fail in the same way.
     Never,
     /// The request had no effect, and a later retry may succeed.
     Later,
-    /// The gateway does not know whether the request took effect. It cannot have taken partial
-    /// effect.
+    /// The gateway does not know whether the request took effect. It was applied either completely
+    /// or not at all.
     OutcomeUnknown,
 }

@@ -1,5 +1,5 @@
-//! The version selector of a request, appended to the bucket name as in a URL: `photos?versions`,
-//! `photos?versionId=…`.
+//! The version selector of a request: a suffix of the bucket name, in URL query syntax, that
+//! selects an object version. Examples are `photos?versions` and `photos?versionId=…`.
 //!
 //! A name with a selector is not a valid bucket name, so a gateway without versioning support
 //! responds with `InvalidBucketName` and keeps the connection open.
@@ -22,7 +22,8 @@ pub enum VersionSelector<'a> {
     Id(&'a str),
     /// With `Head`: opens a handle for the version with this id, or for the current one.
     Open(Option<&'a str>),
-    /// The version that is pinned by this handle, which the session has opened.
+    /// The object version pinned by this handle. The handle must have been opened in the same
+    /// session.
     Handle(u64),
 }
 

@@ -154,7 +154,7 @@ pub struct Prepare {
     pub queue_pair: QueuePairToken,
     /// The client's initial packet sequence number.
     pub psn: Psn,
-    /// The immediate data that will mark the end of the transfer.
+    /// A value that is sent as RDMA immediate data to signal the end of the transfer.
     pub cookie: u32,
     pub op: Op,
     /// `/bucket/key`, percent-encoded. A query string is appended to address a part of a multipart

@@ -26,14 +26,16 @@ pub struct DcDescriptor {
     pub target: u32,
     /// The port's GID, if the GID flag is set.
     pub gid: Option<[u8; 16]>,
-    /// The buffer address and length that older clients append.
+    /// The address and length of the request's buffer, which older clients append to the
+    /// descriptor.
     pub appended_buffer: Option<(u64, u64)>,
 }
 
 impl DcDescriptor {
-    /// Returns the address and length of the request's buffer, or `None` if the buffer is empty or
-    /// extends beyond the address space. `appended_buffer` is used only if it lies within the
-    /// registered memory that `address` and `bytes` describe.
+    /// Returns the address and length of the buffer to transfer, or `None` if the buffer is empty
+    /// or extends beyond the address space. The buffer is `appended_buffer` if that lies within the
+    /// registered memory that `address` and `bytes` describe. Otherwise it is the whole registered
+    /// memory.
     pub fn buffer(&self) -> Option<(u64, u64)> {
         let registered_range = (self.address, u64::from(self.bytes));
         let last_address =
@@ -199,7 +201,8 @@ pub enum QueuePairTransport {
     Rc,
 }
 
-/// A queue pair, and optionally memory that is accessible through it.
+/// The address of a queue pair, and optionally memory that is accessible through it (hipObject's
+/// descriptor format).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct QueuePairToken {
     pub transport: QueuePairTransport,
@@ -233,7 +236,8 @@ impl QueuePairToken {
         }
     }
 
-    /// Whether the GID is all zeros, which some clients use to mean the server's own device.
+    /// Whether the GID is all zeros, which some clients send to mean that they use the same RDMA
+    /// device as the gateway.
     pub fn has_zero_gid(&self) -> bool {
         self.gid == [0; 16]
     }

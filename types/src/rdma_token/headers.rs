@@ -2,17 +2,18 @@
 
 /// A memory or queue pair descriptor.
 pub const TOKEN: &str = "x-amz-rdma-token";
-/// The outcome: `200`, `206`, `501`, or `200:` followed by a queue pair.
+/// The outcome of the RDMA request as an HTTP status: `200`, `206`, `501`, or `200:` followed by
+/// the gateway's queue pair.
 pub const REPLY: &str = "x-amz-rdma-reply";
 /// Number of bytes transferred, decimal.
 pub const BYTES_TRANSFERRED: &str = "x-amz-rdma-bytes-transferred";
 /// The protocol used to negotiate a transfer.
 pub const PROTOCOL: &str = "x-amz-rdma-protocol";
-/// Set to `unsupported` in a response with status 501.
+/// Set to `unsupported` in a response with status 501, which rejects the requested protocol.
 pub const PROTOCOL_STATUS: &str = "x-amz-rdma-protocol-status";
 /// An initial packet sequence number.
 pub const PSN: &str = "x-amz-rdma-psn";
-/// The cookie: the immediate data that marks the end of a transfer.
+/// A value that is sent as RDMA immediate data to signal the end of a transfer.
 pub const COOKIE: &str = "x-amz-rdma-cookie";
 /// `GET` or `PUT`.
 pub const OP: &str = "x-amz-rdma-op";

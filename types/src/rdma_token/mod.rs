@@ -28,8 +28,8 @@ pub enum Token {
     Dc(DcDescriptor),
     /// Memory reached over an established RC connection.
     Rc(RcToken),
-    /// libfabric's format, as sent by Ceph clients: `ADDRESS:SIZE:ofi1:WIRE:ENDPOINT:KEY`, with any
-    /// version in the third field. Kept unparsed.
+    /// libfabric's format, as sent by Ceph clients: `ADDRESS:SIZE:ofi1:WIRE:ENDPOINT:KEY`. Any
+    /// version number may follow `ofi`. The text is stored unparsed.
     Fabric(String),
     /// hipObject's format: a queue pair that is not connected yet, optionally followed by a
     /// buffer's address and length.
@@ -131,7 +131,7 @@ pub(crate) fn parse_hex(
         .flatten()
 }
 
-/// Parses exactly `N` hexadecimal bytes.
+/// Parses exactly `N` bytes from `2 * N` hexadecimal digits.
 pub(crate) fn parse_hex_bytes<const N: usize>(text: &str) -> Option<[u8; N]> {
     if text.len() != 2 * N {
         return None;

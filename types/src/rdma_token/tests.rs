@@ -198,7 +198,7 @@ fn dc_descriptor_yields_request_buffer() {
         parse_buffer(":00007f12a4001000:0000000000002000"),
         Some((0x7f12_a400_1000, 0x2000))
     );
-    // An appended buffer outside the registration is ignored.
+    // An appended buffer outside the registered memory is ignored.
     for out_of_range_suffix in [
         ":0000000000001000:0000000000002000",
         ":00007f12a4001000:0000000000100000",
@@ -341,7 +341,8 @@ fn invalid_control_headers_are_rejected_with_specific_errors() {
         parse_with_header(TOKEN, Some(&dc_queue_pair)),
         Err(ControlError::NotReliable)
     );
-    // An all-zero GID means the gateway's own device.
+    // An all-zero GID means that the client uses the gateway's RDMA device, so it is accepted even
+    // though the transport field says DC.
     assert!(
         parse_with_header(TOKEN, Some(&"0".repeat(88)))
             .is_ok_and(|prepare| prepare.queue_pair.has_zero_gid())

@@ -1,5 +1,6 @@
-//! Version ids. An id is either assigned by this cluster, or *foreign*: assigned by another store,
-//! and kept when the version was imported. An id's *position* is its `order` and `nonce`.
+//! Version ids. An id is either assigned by this cluster, or *foreign*: assigned by another S3
+//! store, and kept when the version was imported. The `order` and `nonce` of an id are together
+//! called its *position*, since they locate the version in its key's history.
 
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -9,23 +10,26 @@ use std::str::FromStr;
 use thiserror::Error;
 
 const NULL_VERSION_ID: &str = "null";
-/// Separates the position of an imported version from its foreign id in a listing marker.
+/// In the pagination marker of a version listing, separates an imported version's position from its
+/// foreign id.
 const MARKER_SEPARATOR: char = '~';
-/// Set in the encoded `order` if a foreign id follows. postcard encodes a `u128` without this bit
-/// exactly like a `u64`, so ids that are not foreign keep the encoding of earlier feature levels.
+/// Bit that is set in the encoded `order` if a foreign id follows. Without this bit, postcard
+/// encodes the `u128` exactly like a `u64`, so locally assigned ids keep the encoding of earlier
+/// feature levels.
 const FOREIGN_FLAG: u128 = 1 << 64;
 
 /// Identifies a version of a key. Clients see 32 hexadecimal digits, the foreign id of an imported
 /// version, or `null` for the version written while versioning was not enabled.
 ///
 /// Invariant: newer versions compare greater, and a key has at most one null version. Imported
-/// versions are older than all others, so a client's write stays the latest version even if an
-/// imported version arrives after it.
+/// versions sort before all locally written ones, so a client's write stays the latest version even
+/// if an imported version arrives after it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct VersionId {
     /// Increases with each version of the key. Imported versions are numbered separately.
     pub order: u64,
-    /// Random, to make ids unguessable; 0 for the null version.
+    /// Random, to make ids unguessable. 0 for the null version, and 1 for any other imported
+    /// version.
     pub nonce: u64,
     /// The id in the store from which the version was imported.
     pub foreign: Option<ForeignId>,
@@ -55,7 +59,8 @@ impl VersionId {
         self.nonce == 0
     }
 
-    /// Returns the version's rank in its key's history. Newer versions have a greater rank.
+    /// Returns a sort key for the key's history: whether the version was written locally, and then
+    /// its `order`. Newer versions have a greater rank.
     pub const fn rank(self) -> (bool, u64) {
         (self.foreign.is_none(), self.order)
     }
@@ -81,7 +86,8 @@ impl VersionId {
 }
 
 impl Ord for VersionId {
-    /// Orders by rank. Ties are broken in the same way as in the metadata tables' row keys.
+    /// Orders by rank. Ties are broken by descending nonce and foreign id, to match the order of
+    /// the rows in the metadata tables.
     fn cmp(&self, other: &Self) -> Ordering {
         let sort_key = |id: &Self| (id.rank(), Reverse((id.nonce, id.foreign)));
         sort_key(self).cmp(&sort_key(other))
@@ -225,8 +231,9 @@ pub enum VersionRef {
 }
 
 impl VersionRef {
-    /// Returns this reference interpreted as a foreign id. Even a `VersionRef::Id` may be foreign,
-    /// because another tenfour cluster's ids have the same format as this cluster's.
+    /// Returns the foreign id that has the same text as this reference. Even a `VersionRef::Id` may
+    /// name an imported version, because another tenfour cluster's ids have the same format as this
+    /// cluster's.
     pub fn to_foreign(self) -> Option<ForeignId> {
         match self {
             Self::Null => None,
@@ -243,8 +250,8 @@ impl VersionRef {
         }
     }
 
-    /// Returns whether the encoding contains a foreign id, which processes at earlier feature
-    /// levels cannot decode.
+    /// Returns whether the serialized reference contains a foreign id. Processes below feature
+    /// level 4 cannot decode such a reference.
     pub const fn is_foreign(self) -> bool {
         matches!(
             self,
@@ -286,7 +293,7 @@ impl FromStr for VersionRef {
     }
 }
 
-/// Parses 32 lower-case hexadecimal digits.
+/// Parses a version's `order` and `nonce` from 32 lower-case hexadecimal digits.
 fn parse_position(text: &str) -> Option<VersionId> {
     let is_valid = text.len() == 32
         && text

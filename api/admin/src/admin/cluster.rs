@@ -20,9 +20,9 @@ use tokio::time::Instant;
 
 /// Minimum time for which an overview is cached.
 const OVERVIEW_TTL: Duration = Duration::from_secs(1);
-/// An overview is cached for at least this multiple of the time that it took to collect, because
-/// collection is expensive in large clusters. Errors are not cached; they are returned only to
-/// requests that were already waiting.
+/// An overview is cached for at least its collection time multiplied by this factor, because
+/// collection is expensive in large clusters. An error is not cached; only the requests that were
+/// already waiting receive it.
 const OVERVIEW_TTL_FACTOR: u32 = 3;
 /// Default number of buckets per page.
 const DEFAULT_PAGE_SIZE: usize = 1000;
@@ -42,7 +42,8 @@ struct CachedOverview {
 }
 
 impl OverviewCache {
-    /// Returns the overview. The encryption keys are not cached, so that a change shows at once.
+    /// Returns the overview. Its `encryption_keys` field is read from `config` on every call, so
+    /// that key changes appear immediately.
     pub async fn to_json(&self, metadata: &Metadata, config: &Config) -> Result<Value, ApiError> {
         let mut overview = Value::clone(&*self.get_or_collect(metadata).await?);
         overview["encryption_keys"] = Keyring::from_config(config).as_json();
@@ -53,8 +54,8 @@ impl OverviewCache {
     async fn get_or_collect(&self, metadata: &Metadata) -> OverviewResult {
         let called_at = Instant::now();
         let mut cache = self.0.lock().await;
-        // Requests that waited for a fetch share its result, even an error, because each attempt
-        // may be slow.
+        // A request that waited for another request's fetch shares that result, even if it is an
+        // error, because fetching again may be slow.
         if let Some(entry) = cache
             .as_ref()
             .filter(|entry| entry.expires_at > called_at || entry.fetched_at > called_at)

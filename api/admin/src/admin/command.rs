@@ -1,4 +1,5 @@
-//! Runs an operator's command in this gateway, and sends its events or its result to the client.
+//! Runs an admin command inside this gateway, and sends the command's events or its result to the
+//! client.
 
 use super::{GET_CLUSTER, invalid_request, response};
 use crate::commands::{Caller, EVENT_STREAM, Event, InvalidCommand, Outcome, PreparedCommand};
@@ -19,12 +20,14 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::{block_in_place, spawn_blocking};
 use tokio::time::{Interval, MissedTickBehavior, interval};
 
-/// Maximum number of running commands. Read-only and mutating commands each have this limit, so
-/// that monitoring commands cannot lock out an operator.
+/// Maximum number of running commands. The limit applies separately to read-only and to mutating
+/// commands, so that monitoring cannot prevent an operator from making changes.
 const RUNNING_COMMANDS_MAX: usize = 16;
-/// Number of events that wait for a slow client before the command is blocked.
+/// Maximum number of events buffered for a slow client. The command blocks while the buffer is
+/// full.
 const BUFFERED_EVENTS_MAX: usize = 64;
-/// Interval between empty lines, which keep load balancers from closing an idle stream.
+/// Interval between the empty lines that are sent on an idle event stream, so that load balancers
+/// do not close it.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const COMMAND_FAILED_CODE: &str = "CommandFailed";
 
@@ -129,7 +132,7 @@ pub fn stream_response(events: mpsc::Receiver<Event>) -> HttpResponse {
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(EVENT_STREAM));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    // nginx would otherwise hold back the events.
+    // Without this header, an nginx proxy would buffer the response and delay the events.
     headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
     response
 }

@@ -18,18 +18,21 @@ use tenfour_types::metrics::HistogramSnapshot;
 use tokio::time::{Instant, sleep, timeout};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
-/// The cluster's status is large, so capacity is queried only for one sample in this many.
+/// Capacity is queried only once per this many samples, because the query returns the whole cluster
+/// status, which is large.
 const SAMPLES_PER_CAPACITY_QUERY: u64 = 6;
-/// The periods that can be requested, in seconds: 15 minutes, an hour, a day and a week.
+/// The time spans that a chart can cover, in seconds: 15 minutes, an hour, a day and a week.
 const PERIODS_S: [u64; 4] = [900, 3600, 86_400, 604_800];
 /// Number of points in each period.
 const POINTS_PER_PERIOD: u64 = 180;
 
-/// The counters of S3 requests since the gateway's start.
+/// A snapshot of the gateway's S3 request counters, cumulative since startup, and of the cluster's
+/// capacity.
 #[derive(Clone, Debug, Default)]
 struct Sample {
     time_ms: u64,
-    /// Monotonic, so that rates survive a change of the clock.
+    /// Time since sampling started. Rates use this monotonic time, so that a change of the wall
+    /// clock does not distort them.
     uptime: Duration,
     latencies: HistogramSnapshot,
     client_errors: u64,
@@ -91,7 +94,7 @@ impl Sample {
     }
 }
 
-/// Samples for each of `PERIODS_S`. Clones share them.
+/// The retained samples, in one queue per entry of `PERIODS_S`. Clones share the queues.
 #[derive(Clone, Debug, Default)]
 pub struct History(Arc<Mutex<[VecDeque<Sample>; PERIODS_S.len()]>>);
 
@@ -100,8 +103,8 @@ impl History {
     pub async fn record(&self, metadata: &Metadata, requests: &RequestCounters) {
         let (started_at, mut space) = (Instant::now(), None);
         for sample_number in 0.. {
-            // Query capacity for every early sample, because the nodes' first reports are still
-            // arriving.
+            // Just after startup, query capacity for every sample, because some nodes have not
+            // reported their capacity yet.
             if sample_number < SAMPLES_PER_CAPACITY_QUERY
                 || sample_number % SAMPLES_PER_CAPACITY_QUERY == 0
             {

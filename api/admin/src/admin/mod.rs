@@ -151,8 +151,9 @@ fn response(status: StatusCode, json: &Value) -> HttpResponse {
     response
 }
 
-/// Checks that the caller may perform `action`. Uses the latest configuration, so that a revoked
-/// permission takes effect at once.
+/// Checks that the caller may perform `action`, or, if it is `None`, only that the caller's
+/// identity still exists. Uses the latest configuration, so that a revoked permission takes effect
+/// immediately.
 async fn authorize(
     api: &Api,
     call: &Call,
@@ -201,7 +202,8 @@ async fn run_command(
         caller::authorize(call, &identity, action, "*", &context)?;
     }
     let caller = Caller {
-        // A root session does not count as root, so that it cannot obtain permanent credentials.
+        // Temporary credentials of the root user do not count as root, so that they cannot be used
+        // to obtain permanent credentials.
         is_root: identity.principal.kind == PrincipalKind::Root && call.session.is_none(),
         may_see_requests: caller::evaluate_identity(
             &identity,

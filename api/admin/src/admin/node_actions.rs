@@ -16,8 +16,8 @@ use tokio::task::spawn_blocking;
 #[derive(Clone, Copy, Deserialize, Default, Debug)]
 #[serde(default, deny_unknown_fields)]
 pub struct NodeActionOptions {
-    /// Proceed even if the action reduces redundancy or capacity. With `remove`, this flag declares
-    /// the node and its disks lost.
+    /// Proceed even if the action reduces redundancy or capacity. With the `remove` action,
+    /// declares the node and its disks lost instead of removing the node.
     force: bool,
     /// Proceed even if objects will be lost.
     accept_loss: bool,

@@ -1,4 +1,5 @@
-//! Admin endpoints that tell any caller which buckets it may use, and what it may do.
+//! Admin endpoints that report which buckets the caller may use and which actions it may perform.
+//! They require no permission.
 
 use super::{CLUSTER_ARN, GET_CLUSTER, invalid_request, parse_limit};
 use crate::call::Call;
@@ -19,7 +20,8 @@ const PAGE_SIZE_MAX: usize = 1000;
 /// Maximum number of buckets whose policies are evaluated for one page.
 const EVALUATED_BUCKETS_MAX: usize = 2000;
 
-/// Cluster-level actions that `allowed_actions` checks, because `whoami` omits them.
+/// Cluster-level actions that `allowed_actions` reports. The `whoami` endpoint reports the other
+/// cluster-level actions.
 const CLUSTER_ACTIONS: [&str; 2] = ["tenfour:ManageQuotas", "tenfour:ManageKeys"];
 
 fn is_cluster_action_allowed(
@@ -32,8 +34,9 @@ fn is_cluster_action_allowed(
     caller::evaluate_identity(identity, action, CLUSTER_ARN, &context).is_allowed
 }
 
-/// Returns the caller's allowed actions on the given bucket. Without a bucket, returns the caller's
-/// IAM and cluster actions, and the actions allowed on any bucket.
+/// Returns the actions that the caller may perform on the bucket named by the `bucket` parameter.
+/// Without that parameter, returns the caller's IAM and cluster actions, and the actions that are
+/// allowed on at least one bucket.
 pub fn allowed_actions(
     api: &Api,
     call: &Call,
@@ -75,8 +78,9 @@ pub fn allowed_actions(
     )
 }
 
-/// The pagination cursor of a bucket listing. To avoid revealing the names of hidden buckets, it
-/// holds the last visible bucket and the number of hidden buckets after that.
+/// The pagination cursor of a bucket listing. It must not reveal the name of a bucket that is
+/// hidden from the caller, so it holds the last visible bucket and the number of hidden buckets to
+/// skip after it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 struct PageCursor {
     last_visible_bucket: Option<BucketName>,

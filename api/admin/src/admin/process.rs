@@ -10,7 +10,7 @@ use tenfour_ops::AdminHandles;
 use tenfour_ops::audit::{AuditLog, RECENT_REQUESTS_MAX};
 use tenfour_ops::counters::RequestLatency;
 
-/// Default number of requests returned.
+/// Default number of entries that `recent_requests` returns.
 const DEFAULT_REQUEST_LIMIT: usize = 200;
 
 /// Returns the gateway's counters and latencies since startup.

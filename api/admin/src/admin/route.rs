@@ -45,7 +45,7 @@ pub enum NodeAction {
     Replace,
     /// Remove the node permanently.
     Remove,
-    /// Return the node to service after it was marked out (taken out of data placement).
+    /// Return to service a node that was marked out, that is, excluded from data placement.
     Return,
 }
 

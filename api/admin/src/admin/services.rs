@@ -7,8 +7,8 @@ use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
 use tenfour_metadata_client::{Metadata, MetadataStatus};
 use tenfour_report::ReportError;
 
-/// How a gateway was deployed. The console uses this to choose which commands and files to suggest.
-/// The console assumes that the other processes were deployed in the same way.
+/// How this gateway was deployed. The console assumes that the other processes were deployed in the
+/// same way, and suggests commands and files accordingly.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum Deployment {
@@ -20,12 +20,12 @@ pub enum Deployment {
     SeparateFiles { file: String },
     /// Deployed by the Helm chart. `pod` is the gateway's pod.
     Kubernetes { pod: String },
-    /// Embedded in another program.
+    /// Not known, for example because the gateway is embedded in another program.
     #[default]
     Unknown,
 }
 
-/// Returns the metadata replicas, and the backups that can be restored, newest first.
+/// Returns the metadata replicas and the restorable backups. The backups are listed newest first.
 pub async fn replicas_and_backups(metadata: &Metadata) -> Result<Value, ApiError> {
     let (status, response) = tokio::try_join!(
         metadata.status(),

@@ -2,8 +2,8 @@
 //! S3, IAM, STS and admin APIs, which require authentication.
 //!
 //! The pages and the APIs share one origin, so that the pages need no cross-origin requests. Stored
-//! objects are served from that origin too, so they must be sandboxed. The browser gives a
-//! sandboxed object a unique origin, and runs none of its scripts.
+//! objects are served from that origin too, so their responses must enable the browser's sandbox.
+//! The browser gives a sandboxed object a unique origin, and runs none of its scripts.
 
 mod sign_in;
 
@@ -38,7 +38,8 @@ const OPENER_POLICY: HeaderName = HeaderName::from_static("cross-origin-opener-p
 /// The header in which a browser states how it will use the response. Scripts cannot forge this
 /// header.
 const SEC_FETCH_DEST: HeaderName = HeaderName::from_static("sec-fetch-dest");
-/// `Sec-Fetch-Dest` values for which the response is executed in the requesting page's origin.
+/// `Sec-Fetch-Dest` values for which the browser runs the response as a script, in the origin of
+/// the requesting page.
 const SCRIPT_DESTINATIONS: [&str; 6] = [
     "script",
     "worker",
@@ -77,8 +78,9 @@ impl Console {
         }
     }
 
-    /// Serves a console request, or returns `None` for S3 and API requests. `is_tls` says whether
-    /// the browser used TLS.
+    /// Serves a request for a console page or for the sign-in flow, and rejects requests that would
+    /// load a stored object as a script. Returns `None` for other S3 and API requests, which the
+    /// caller handles. `is_tls` says whether the browser used TLS.
     pub async fn serve_page(&self, parts: &Parts, is_tls: bool) -> Option<HttpResponse> {
         let path = parts.uri.path();
         if is_browser_at_root(parts) || path == PAGES_PREFIX.trim_end_matches('/') {
@@ -146,9 +148,9 @@ fn is_browser_at_root(parts: &Parts) -> bool {
         && Query::parse(parts.uri.query()).is_some_and(|query| query.count() == 0)
 }
 
-/// Whether the browser would execute the response as a script. Such requests for stored objects
-/// must be blocked here: objects share an origin with the console's own scripts, so the content
-/// security policy cannot tell them apart.
+/// Whether the browser would run the response as a script. The gateway must reject such requests
+/// for stored objects itself. The content security policy cannot block them, because objects have
+/// the same origin as the console's own scripts.
 fn is_script_request(headers: &HeaderMap) -> bool {
     headers.get(SEC_FETCH_DEST).is_some_and(|destination| {
         SCRIPT_DESTINATIONS

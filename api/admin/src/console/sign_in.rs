@@ -1,9 +1,9 @@
 //! Console sign-in with an identity provider. The browser is redirected to the provider and comes
 //! back with an ID token. The console page then exchanges the token for credentials through STS.
 //!
-//! The gateway makes no access decision here and keeps no state: the callback derives everything it
-//! needs from a secret in a cookie. Any gateway with the same configuration can therefore finish a
-//! sign-in that another gateway started.
+//! The gateway makes no access decision during sign-in, and keeps no state about it: the handler of
+//! the provider's callback derives everything that it needs from a secret in a cookie. Any gateway
+//! with the same configuration can therefore finish a sign-in that another gateway started.
 
 use super::{OAuthClient, PAGES_PREFIX, redirect};
 use crate::sts::oidc::Issuers;
@@ -30,7 +30,7 @@ pub struct SignInConfig {
     pub name: String,
     /// Issuer URL, as registered in IAM.
     pub url: String,
-    /// This cluster's client credentials at the provider.
+    /// The OAuth client id and secret under which this cluster is registered with the provider.
     pub client: OAuthClient,
     /// The role that signed-in users assume.
     pub role_arn: String,
@@ -89,7 +89,8 @@ impl SignIn {
         }
     }
 
-    /// Handles the provider's callback, and passes the ID token to the page.
+    /// Handles the browser's return from the provider: exchanges the authorization code for an ID
+    /// token, and redirects to the console page with the token in the URL fragment.
     pub async fn handle_callback(&self, parts: &Parts, is_tls: bool) -> HttpResponse {
         let finish_attempt = async {
             let query = parse_query(parts);
@@ -136,8 +137,8 @@ impl SignIn {
                     &callback_url,
                 )
                 .await?;
-            // Put the provider's name in the URL, but not its role. A URL can be forged, so the
-            // page must look up the role in the configuration.
+            // Put the provider's name in the URL, but not the role to assume. Anyone can craft such
+            // a URL, so the page must take the role from the provider's configuration.
             let (encoded_token, encoded_provider_name) =
                 (percent_encode(&id_token), percent_encode(&provider.name));
             Ok(format!(

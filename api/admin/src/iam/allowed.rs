@@ -8,8 +8,9 @@ use tenfour_access::Identity;
 use tenfour_metadata_client::api::Config;
 use tenfour_ops::requester::directory;
 
-/// Returns the IAM actions that the caller may perform. The parameters `user`, `group` and `role`
-/// select the resources to check. The defaults are the caller, any group and any role.
+/// Returns the IAM actions that the caller may perform. The query parameters `user`, `group` and
+/// `role` name the resources on which the actions are checked. They default to the caller, `*` and
+/// `*`.
 pub fn allowed_actions(call: &Call, identity: &Identity, config: &Config) -> Vec<String> {
     let parameter_names = [
         ("user", "UserName"),

@@ -97,9 +97,9 @@ async fn submit(backend: &dyn Backend, mut change: IdentityChange) -> Result<boo
             }
             Err(error) => return Err(error.into()),
         }
-        // The conflict may be with an earlier submission of this same change, whose response was
-        // lost. In that case, resubmit the change. The resubmission alters nothing, but its
-        // response confirms that the change is in effect on all gateways.
+        // The conflict may be with an earlier attempt of this same command, which was committed but
+        // whose response was lost. If the change is already applied, submit it again. That alters
+        // nothing, but the response confirms that the change is in effect on all gateways.
         let config = backend.refresh_config().await?;
         if !is_applied(&change, &config) {
             return Ok(false);
@@ -125,8 +125,8 @@ fn is_applied(change: &IdentityChange, config: &Config) -> bool {
             .all(|access_key| !config.users.contains_key(access_key))
 }
 
-/// Converts directory changes into a command for metadata group 0, which stores the cluster
-/// configuration.
+/// Converts changes to the IAM directory into the payload of a `ChangeIdentities` command. Metadata
+/// group 0, which stores the cluster configuration, applies that command.
 fn to_identity_change(
     changes: Changes,
     config: &Config,

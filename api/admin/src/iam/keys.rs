@@ -91,8 +91,8 @@ fn key_owner_name<'a>(ctx: &CallContext<'a>) -> Result<&'a str, ApiError> {
     ctx.user_name()
 }
 
-/// `GetAccessKeyLastUsed`: returns the key's owner. [`append_last_use`] adds the rest of the
-/// response.
+/// `GetAccessKeyLastUsed`: checks that the access key exists, and returns the name of its user.
+/// [`append_last_use`] adds the rest of the response.
 pub(super) fn get_last_used(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     let key = ctx.required("AccessKeyId")?;
     let user_name = ctx

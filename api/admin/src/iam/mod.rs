@@ -1,8 +1,8 @@
 //! The IAM API: users, groups, roles and policies.
 //!
-//! Each operation receives a snapshot of the [`Directory`](tenfour_access::Directory), and either
-//! reads from it or returns changes to it. The caller is authorized before the operation runs, and
-//! [`change`] commits any changes afterwards.
+//! Each operation receives a snapshot of the [`Directory`](tenfour_access::Directory), which holds
+//! all IAM entities. The operation either reads from it or returns changes to it. The caller is
+//! authorized before the operation runs, and the [`change`] module commits any changes afterwards.
 
 mod accounts;
 mod allowed;
@@ -42,8 +42,9 @@ enum Handler {
 /// The changes to commit, and the response to send once they are committed.
 type ChangeResult = Result<(tenfour_access::directory::Changes, Xml), ApiError>;
 
-/// Returns false for user and federated sessions. With access to IAM, such a session could create
-/// an access key that outlives the session. AWS allows such calls only with MFA.
+/// Returns false if the call was signed with temporary credentials from `GetSessionToken` or
+/// `GetFederationToken`. With access to IAM, such a session could create an access key that
+/// outlives the session. AWS allows such calls only with MFA.
 pub fn may_use_iam(call: &Call) -> bool {
     !matches!(
         call.session.as_ref().map(|session| &session.subject),

@@ -8,8 +8,8 @@ const DEFAULT_PAGE_SIZE: usize = 100;
 /// Maximum page size.
 const MAX_PAGE_SIZE: usize = 1000;
 
-/// Renders one page of a list. Items are sorted by name, and the marker is the last name on the
-/// page.
+/// Renders one page of a list. `items` pairs each item with its name. Items are sorted by
+/// lowercased name, and the marker is the last such name on the page.
 pub fn render_page<T>(
     ctx: &CallContext<'_>,
     list_name: &str,

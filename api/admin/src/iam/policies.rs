@@ -59,7 +59,7 @@ pub(super) fn delete(ctx: &CallContext<'_>) -> ChangeResult {
     ))
 }
 
-/// Parses the `VersionId` parameter.
+/// Parses the `VersionId` parameter, such as `v1`, into a policy version number.
 fn parse_version_number(ctx: &CallContext<'_>) -> Result<u32, ApiError> {
     let text = ctx.required("VersionId")?;
     text.strip_prefix('v').and_then(|number| number.parse().ok()).ok_or_else(|| {

@@ -1,4 +1,5 @@
-//! `SimulatePrincipalPolicy`: evaluates a principal's policies without performing the actions.
+//! `SimulatePrincipalPolicy`: reports whether a principal's policies would allow the given actions,
+//! without performing them.
 
 use super::view::{CallContext, policy_source};
 use crate::response::{ApiError, Xml};
@@ -84,8 +85,9 @@ fn render_evaluation_result(identity: &Identity, request: &Request<'_>) -> Xml {
     )
 }
 
-/// Renders the name and type of the policy that contains a statement. Both are parsed from the
-/// label that authorization decisions use for the policy, such as `policy P of the user alice`.
+/// Renders the name and type of the policy that contains a statement. Both are parsed from
+/// `statement.policy`, the human-readable label that appears in authorization decisions, such as
+/// `policy P of the user alice`.
 fn render_source_policy(statement: &MatchedStatement<'_>) -> Xml {
     let policy_label = statement
         .policy

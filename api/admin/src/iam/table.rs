@@ -8,7 +8,7 @@ use super::{
     accounts, details, groups, keys, permissions, policies, providers, roles, simulation, users,
 };
 
-/// The name, resource kind and handler of each operation.
+/// Each operation's name, the kind of resource against which it is authorized, and its handler.
 pub(super) const OPERATIONS: &[(&str, ResourceKind, Handler)] = &[
     ("CreateUser", User, Change(users::create)),
     ("GetUser", User, Read(users::get)),

@@ -34,7 +34,8 @@ pub(super) fn get(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     Ok(Xml::default().element("User", render::user_details(requested_user(ctx)?)))
 }
 
-/// Returns the user that the call targets.
+/// Returns the user named by the `UserName` parameter, or the calling user if that parameter is
+/// absent.
 pub(super) fn requested_user<'a>(ctx: &CallContext<'a>) -> Result<&'a User, ApiError> {
     Ok(ctx.directory.user(ctx.user_name()?)?)
 }
@@ -135,8 +136,9 @@ pub(super) fn delete_boundary(ctx: &CallContext<'_>) -> ChangeResult {
     ))
 }
 
-/// Returns an empty list for an unsupported user feature, such as MFA devices. IAM tools list these
-/// features before deleting a user, so the calls must succeed.
+/// Returns an empty list for an unsupported user feature, such as MFA devices. IAM tools list a
+/// user's MFA devices, certificates and so on before deleting the user, so these calls must
+/// succeed.
 fn empty_list_for_user(ctx: &CallContext<'_>, element_name: &str) -> Result<Xml, ApiError> {
     if !ctx.targets_root() {
         requested_user(ctx)?;

@@ -1,4 +1,5 @@
-//! The context in which an IAM operation runs: the call, the caller and the identity directory.
+//! The context in which an IAM operation runs: the call, the caller, and the directory of users,
+//! groups, roles and policies.
 
 use crate::call::Call;
 use crate::caller;
@@ -13,8 +14,8 @@ use tenfour_ops::now_ms;
 const ID_ALPHABET: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
 const SECRET_ALPHABET: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789";
 
-/// Maximum number of request tags that are added to the condition context. No operation accepts
-/// more tags than this.
+/// Maximum number of the call's tags that become `aws:RequestTag` condition keys. Ignoring the rest
+/// is safe, because every operation rejects a call with more tags.
 const TAGS_MAX: usize = 50;
 
 /// Random values and a timestamp for entities that an operation creates. Generated once per call,
@@ -47,7 +48,8 @@ fn random_string(alphabet: &[u8], length: usize) -> String {
     chars.map(|byte| char::from(*byte)).collect()
 }
 
-/// The resource that an operation acts on, for policy evaluation.
+/// The kind of resource against which an operation is authorized, and the parameter that names the
+/// resource.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ResourceKind {
     /// No particular resource (`*`).
@@ -152,7 +154,8 @@ impl<'a> CallContext<'a> {
         Ok(tags)
     }
 
-    /// Returns the ARN of the resource that the call acts on.
+    /// Returns the ARN of the resource that the call acts on. If the resource does not exist yet,
+    /// builds the ARN from the call's parameters.
     pub fn resource_arn(&self, resource_kind: ResourceKind) -> String {
         let directory = self.directory;
         let build_arn = |kind: &str, name: Option<&str>| {
@@ -236,8 +239,8 @@ impl<'a> CallContext<'a> {
         }
     }
 
-    /// Returns the ARN in `parameter`. Returns `None` for calls that create the resource, because a
-    /// new resource has no ARN yet.
+    /// Returns the ARN in `parameter`. For a call that creates the resource, ignores the parameter
+    /// and returns `None`, because a new resource has no ARN yet.
     fn existing_resource_arn(&self, parameter: &str) -> Option<String> {
         let is_create = matches!(
             &*self.call.action,
@@ -248,8 +251,8 @@ impl<'a> CallContext<'a> {
             .map(str::to_owned)
     }
 
-    /// Returns the new ARN of a user or group whose name or path is being changed. The caller needs
-    /// permission for both the old and the new ARN.
+    /// For `UpdateUser` and `UpdateGroup`, returns the ARN that the user or group will have after
+    /// the call. The caller needs permission for both the old and the new ARN.
     pub fn renamed_arn(&self) -> Option<String> {
         let (kind, path, name, new_name_parameter) = match &*self.call.action {
             "UpdateUser" => {
@@ -269,8 +272,9 @@ impl<'a> CallContext<'a> {
         Some(format!("arn:aws:iam::{ACCOUNT}:{kind}{path}{name}"))
     }
 
-    /// Returns the permissions boundary of the call's user or role: the requested boundary if the
-    /// call sets one, and otherwise the stored boundary.
+    /// Returns the value of the `iam:PermissionsBoundary` condition key: the requested boundary if
+    /// the call sets one, and otherwise the stored boundary of the user or role. Returns `None` for
+    /// operations that do not support this key.
     fn permissions_boundary(&self) -> Option<&str> {
         let directory = self.directory;
         match &*self.call.action {
@@ -305,8 +309,9 @@ impl<'a> CallContext<'a> {
         }
     }
 
-    /// Builds the context for policy conditions. Parameters that the operation does not use are
-    /// left out, because a caller could add them just to satisfy a condition.
+    /// Builds the condition keys for policy evaluation. A parameter yields a condition key only if
+    /// the operation uses that parameter. Otherwise, a caller could add a parameter just to satisfy
+    /// a condition.
     pub fn condition_context(&self, resource_kind: ResourceKind) -> Context {
         let mut context =
             caller::condition_keys(self.call, self.directory, &self.identity.principal);

@@ -65,7 +65,8 @@ pub struct SessionRequest<'a> {
     session_name: &'a str,
     pub tags: SessionTags,
     pub source_identity: Option<String>,
-    /// Condition keys inherited from the caller's session.
+    /// Condition keys that the new session takes over from the caller: the transitive tags and
+    /// source identity of its current session, or claims of its web identity token.
     pub inherited_condition_keys: Vec<(String, String)>,
 }
 
@@ -96,10 +97,10 @@ impl<'a> SessionRequest<'a> {
     }
 }
 
-/// The caller of an operation that assumes a role, with the context for its authorization.
+/// A principal that is trying to assume a role, and the inputs for authorizing the attempt.
 pub struct RoleCaller<'a> {
     pub call: &'a Call,
-    /// The caller, with its policies.
+    /// The caller's principal and policies.
     pub identity: &'a Identity,
     /// Condition keys for policy evaluation.
     pub context: Context,
@@ -301,8 +302,8 @@ impl RoleCaller<'_> {
     }
 }
 
-/// Returns the text of the session policies: the inline policy, and the current version of each
-/// managed policy.
+/// Returns the text of each session policy in the request: the inline `Policy`, and the default
+/// version of each managed policy in `PolicyArns`.
 pub fn session_policies(config: &Config, parameters: &Parameters) -> Result<Vec<String>, ApiError> {
     let directory = directory(config);
     let managed_policy_text = |arn: &str| {

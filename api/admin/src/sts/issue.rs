@@ -1,5 +1,5 @@
-//! Issues temporary credentials. The credentials are derived from a cluster-wide secret, which is
-//! created on first use.
+//! Issues temporary credentials. Their secret keys and tokens are derived from a cluster-wide
+//! secret, which is created on first use.
 
 use super::super::response::{ApiError, Xml};
 use std::sync::Arc;
@@ -23,7 +23,7 @@ const ACCESS_KEY_RANDOM_CHARS: usize = 16;
 pub struct CredentialsRequest {
     pub subject: SessionSubject,
     pub lifetime_seconds: u64,
-    /// Session policies.
+    /// The text of each session policy.
     pub policies: Vec<String>,
     /// Condition keys that the session carries.
     pub context: Vec<(String, String)>,
@@ -33,7 +33,8 @@ pub struct CredentialsRequest {
 pub struct IssuedCredentials {
     /// The `Credentials` element.
     pub credentials: Xml,
-    /// Token size as a percentage of the maximum.
+    /// The session token's length as a percentage of `TOKEN_BYTES_MAX`. Reported as
+    /// `PackedPolicySize`.
     pub packed_size_percent: u64,
 }
 
@@ -72,7 +73,8 @@ pub async fn latest_config_and_keyring(
     ))
 }
 
-/// Issues temporary credentials, based on the identities in `config`.
+/// Issues temporary credentials. The session token records the version of `config`, under which the
+/// call was authorized.
 pub fn issue_credentials(
     config: &Config,
     keyring: &SessionKeyring,

@@ -7,8 +7,8 @@ use super::super::response::ApiError;
 use std::ops::RangeInclusive;
 use tenfour_access::{Context, Policy};
 
-/// Maximum length of an inline session policy. All session policies together must also fit in the
-/// token.
+/// Maximum length of an inline session policy. In addition, all session policies together must fit
+/// in the session token.
 const POLICY_CHARACTERS_MAX: usize = 2048;
 /// Maximum number of managed session policies.
 const POLICY_ARNS_MAX: usize = 10;
@@ -27,7 +27,8 @@ pub fn validation_error(name: &str, value: &str, constraint: &str) -> ApiError {
     ApiError::new("ValidationError", 400, message)
 }
 
-/// Reads a required name that consists of letters, digits and `+=,.@-_`.
+/// Returns a required parameter that holds a name, which must consist of ASCII letters, digits and
+/// `+=,.@-_`.
 pub fn parse_name<'a>(
     parameters: &'a Parameters,
     parameter_name: &str,
@@ -190,8 +191,8 @@ impl SessionTags {
         }
     }
 
-    /// Returns the new session's condition keys: `inherited_keys`, the requested tags, and the keys
-    /// of the transitive tags. Fails if a requested tag would override an inherited tag.
+    /// Returns the new session's condition keys: `inherited_keys`, one key per requested tag, and
+    /// the list of transitive tags. Fails if a requested tag would override an inherited tag.
     pub fn condition_keys(
         &self,
         inherited_keys: &[(String, String)],

@@ -1,5 +1,5 @@
-//! STS operations that return the caller's identity, or temporary credentials derived from that
-//! identity.
+//! STS operations that assume no role: they return the caller's identity, or temporary credentials
+//! derived from that identity.
 
 use super::super::Api;
 use super::super::call::Call;
@@ -36,7 +36,8 @@ pub fn get_access_key_info(call: &Call) -> Result<Xml, ApiError> {
     Ok(Xml::default().text("Account", ACCOUNT))
 }
 
-/// Returns the requested session duration. Rejects callers that already use session credentials.
+/// Returns the requested session duration, capped at `ROOT_SESSION_SECONDS_MAX` for root. Also
+/// rejects callers that signed with temporary credentials.
 fn parse_session_duration_seconds(call: &Call) -> Result<u64, ApiError> {
     let (_, identity) = call.signer()?;
     if call.session.is_some() {
@@ -106,9 +107,10 @@ pub async fn get_federation_token(api: &Api, call: &Call) -> Result<Xml, ApiErro
     );
     if let Err(denial_error) = caller::authorize(call, &identity, ACTION, &arn, &condition_context)
     {
-        // A user that can own buckets may delegate a subset of its permissions without an explicit
-        // allow. However, the caller could choose a federated user name to which some policy grants
-        // access. Mark the name as unauthorized, so that such grants do not apply.
+        // The caller has no explicit allow for this action. A user that can own buckets may still
+        // delegate a subset of its own permissions through session policies. But that user could
+        // pick a federated user name to which some policy grants access. Mark the name as
+        // unauthorized, so that such grants do not apply to the session.
         if policies.is_empty() || requester.authorize(&config, ACTION, &arn).is_err() {
             return Err(denial_error);
         }

@@ -21,7 +21,8 @@ use tenfour_ops::requester::directory;
 const TAGS_CLAIM: &str = "https://aws.amazon.com/tags";
 /// Claim that carries the source identity.
 const SOURCE_IDENTITY_CLAIM: &str = "https://aws.amazon.com/source_identity";
-/// Claims that describe the token itself. All other claims become condition keys.
+/// Claims that describe the token itself, and are not copied to condition keys. (The audience has
+/// its own condition keys.)
 const TOKEN_METADATA_CLAIMS: [&str; 7] = ["iss", "exp", "iat", "nbf", "jti", "azp", "aud"];
 
 /// Handles `AssumeRoleWithWebIdentity`. The call is unsigned: the token authenticates the caller.
@@ -47,7 +48,7 @@ pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
         .map_err(to_api_error)?;
     let (config, keyring) = issue::latest_config_and_keyring(api.backend()).await?;
     if self::find_provider(&config, &issuer).as_ref() != Some(&trusted_provider) {
-        // The provider was changed while the token was being verified.
+        // The provider was changed or deleted while the token was being verified.
         return Err(unknown_provider_error());
     }
 
@@ -66,8 +67,8 @@ pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
         session_policies: Vec::new(),
         owner: None,
     };
-    // The session keeps the claims listed in `SESSION_CLAIMS`, so that the role's policies can use
-    // them in conditions and policy variables.
+    // Copy the claims listed in `SESSION_CLAIMS` into the session, so that the role's policies can
+    // use them in conditions and policy variables.
     let session_claim_keys = SESSION_CLAIMS.map(|claim| format!("{provider_name}:{claim}"));
     request.inherited_condition_keys = condition_keys
         .into_iter()
@@ -116,8 +117,9 @@ fn to_api_error(error: TokenError) -> ApiError {
     ApiError::new(code, 400, error.to_string())
 }
 
-/// Converts claims to condition keys such as `id.example/realm:sub`. The audience is the authorized
-/// party (`azp`) if the token has one.
+/// Converts claims to condition keys such as `id.example/realm:sub`. If the token has an authorized
+/// party (`azp`), the `aud` key holds that party and the `oaud` key holds the original audience, as
+/// in AWS.
 fn claims_to_condition_keys(provider_name: &str, claims: &Claims) -> Vec<(String, String)> {
     let mut condition_keys = Vec::new();
     let mut add_claim = |claim: &str, values: Vec<String>| {

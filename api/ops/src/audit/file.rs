@@ -28,7 +28,8 @@ pub(super) struct LogFile {
 
 struct OpenFile {
     file: File,
-    /// Total size of the complete lines in the file, in bytes.
+    /// The size of the file after the last successful write, in bytes. A failed write truncates the
+    /// file back to this size.
     len: u64,
     /// Device and inode.
     file_id: (u64, u64),
@@ -125,8 +126,8 @@ fn file_id(metadata: &std::fs::Metadata) -> (u64, u64) {
     (metadata.dev(), metadata.ino())
 }
 
-/// Renames the file to `.1`, after renaming each older file `.N` to `.N+1`. The oldest file is
-/// discarded.
+/// Renames each older file `.N` to `.N+1`, which overwrites the oldest, and then renames the file
+/// at `path` to `.1`. If `max_rotated_files` is 0, deletes the file instead.
 fn rotate(path: &Path, max_rotated_files: u32) -> io::Result<()> {
     let rotated_path = |number: u32| {
         let mut name = path.as_os_str().to_owned();

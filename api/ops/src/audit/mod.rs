@@ -1,5 +1,5 @@
-//! The audit log: one JSON line per request, plus one for each additional object that the request
-//! touches. A line records the principal, source address, action, decision and result.
+//! The audit log: one JSON line per request. A request that touches several objects has one line
+//! per object. A line records the principal, source address, action, decision and result.
 //!
 //! A request appends its line to an in-memory queue and does not wait for the write. A single task
 //! writes the queue to the audit target (a file, syslog or a webhook), and retries until the write
@@ -144,7 +144,8 @@ impl AuditLog {
             .map(|recent_requests| recent_requests.lines(limit))
     }
 
-    /// Whether requests are logged or kept in memory.
+    /// Whether requests are recorded at all, either in an audit target or in the console's list of
+    /// recent requests.
     pub fn is_enabled(&self) -> bool {
         self.log.is_some() || self.recent_requests.is_some()
     }
@@ -158,8 +159,9 @@ impl AuditLog {
             .is_none_or(|log| log.on_failure == OnFailure::Drop || log.queue.can_admit_request())
     }
 
-    /// Logs a request, with one line per entry. Each of `entries` describes one object that the
-    /// request touched. Only the first line includes the byte counts.
+    /// Logs a request. Each of `entries` describes one object that the request touched, and becomes
+    /// one line. Without entries, logs `request_record` alone. Only the first line includes the
+    /// byte counts.
     pub fn write_entries(&self, request_record: &Record<'_>, entries: &[Entry]) {
         if entries.is_empty() {
             self.write(request_record);

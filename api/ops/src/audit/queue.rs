@@ -1,4 +1,5 @@
-//! The queue of unwritten audit lines. It is a single buffer, which the writer takes all at once.
+//! The queue of unwritten audit lines. The lines are concatenated in one buffer, and the writer
+//! task takes the whole buffer each time.
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -14,9 +15,9 @@ const ADMISSION_BYTES_MAX: usize = QUEUE_BYTES_MAX / 2;
 #[derive(Default)]
 pub(super) struct Queue {
     pending: Mutex<PendingLines>,
-    /// If set, the lines of admitted requests are never dropped, even if they exceed the queue's
-    /// capacity (one multi-object delete can produce 1,000 lines). The queue's size is then limited
-    /// only by rejecting new requests.
+    /// Set with `OnFailure::Reject`. The lines of admitted requests are then never dropped, even if
+    /// they exceed the queue's capacity (one multi-object delete can produce 1,000 lines). Only the
+    /// rejection of new requests limits the queue's size.
     is_lossless: bool,
     /// Wakes the writer.
     writer_wakeup: Notify,
@@ -42,8 +43,9 @@ impl Queue {
         }
     }
 
-    /// Appends a newline-terminated line, or drops it if the queue is full. A low-priority line is
-    /// dropped as soon as the queue would exceed `ADMISSION_BYTES_MAX`.
+    /// Appends a newline-terminated line, or drops it if the queue is full or closed. For a
+    /// low-priority line, which records a request rejected because the log was unavailable, the
+    /// queue counts as full at `ADMISSION_BYTES_MAX`.
     pub(super) fn push(&self, line: &str, is_low_priority: bool) {
         let max_bytes = match (is_low_priority, self.is_lossless) {
             (true, _) => ADMISSION_BYTES_MAX,

@@ -42,7 +42,8 @@ impl RecentRequests {
     /// skipped, because the console's polling would crowd out all other requests.
     pub(super) fn push(&self, record: &Record<'_>) {
         // A path that starts with `/-/` is either an admin API path or, in a virtual-hosted bucket,
-        // an object key. Tell the two apart by the action.
+        // an object key. Requests for objects are authorized with `s3:` actions, and admin requests
+        // with `tenfour:` actions or none.
         let is_admin_request = record
             .verdict
             .is_none_or(|verdict| verdict.action.starts_with("tenfour:"));

@@ -8,8 +8,8 @@ use std::net::IpAddr;
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
-/// Maximum length of a field in bytes. The limit fits a percent-encoded 1,024-byte key, but keeps
-/// lines short, because many syslog servers truncate messages at 8 KiB.
+/// Maximum length in bytes of a path or resource field. The limit is enough for a percent-encoded
+/// 1,024-byte key, yet keeps lines short, because many syslog servers truncate messages at 8 KiB.
 pub(super) const FIELD_BYTES_MAX: usize = 3200;
 /// Maximum length in bytes of short fields, such as user agents, version ids and decision reasons.
 pub(super) const SHORT_FIELD_BYTES_MAX: usize = 400;
@@ -27,19 +27,20 @@ pub struct Record<'a> {
     pub entry_index: usize,
     /// The client's address, if known.
     pub client_ip: Option<IpAddr>,
-    /// `http`, `http+verbs` (an HTTP request whose body was transferred by RDMA), or `rdma`.
+    /// `http`, `http+verbs` (an HTTP request whose body was transferred by RDMA), or `rdma` (a
+    /// request of the native protocol).
     pub transport: &'a str,
     /// The access key that signed the request.
     pub access_key: Option<&'a str>,
     /// The authorization decision.
     pub verdict: Option<&'a Verdict>,
-    /// The version of the resource, if known.
+    /// The id of the object version that the request acted on, if known.
     pub version_id: Option<&'a str>,
     /// The HTTP method or the RDMA operation; empty if unknown.
     pub method: &'a str,
     /// The path, with no query; empty over RDMA.
     pub path: &'a str,
-    /// The arguments of an operator's command.
+    /// For an admin command, its arguments as JSON, without secrets.
     pub arguments: Option<&'a str>,
     /// The response status. `None` if the client disconnected before the response, or if a request
     /// over RDMA failed.
@@ -53,8 +54,8 @@ pub struct Record<'a> {
     /// Time from the arrival of the request to the last byte of the response.
     pub duration: Duration,
     pub user_agent: Option<&'a str>,
-    /// Whether the request was rejected because the audit log was unavailable. Such lines have
-    /// lower priority than the lines of served requests.
+    /// Whether the request was rejected because the audit log was unavailable. When the queue fills
+    /// up, such lines are dropped before the lines of served requests.
     pub is_rejected_for_audit: bool,
 }
 
@@ -146,7 +147,8 @@ impl Record<'_> {
     }
 }
 
-/// Truncates `text` to `max_len` bytes, and marks a truncation with an ellipsis.
+/// Truncates `text` to at most `max_bytes` bytes. If that shortens it, appends an ellipsis, which
+/// does not count towards the limit.
 pub(super) fn truncate(text: &str, max_bytes: usize) -> Cow<'_, str> {
     if text.len() <= max_bytes {
         return Cow::Borrowed(text);

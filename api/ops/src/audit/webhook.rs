@@ -1,30 +1,32 @@
 //! Sends audit lines to a webhook in batches. Each batch is a POST with a JSON array.
 //!
-//! A batch that the webhook rejects may be too large, so it is retried in smaller parts. If the
-//! webhook rejects a single line, the status code does not reliably say why, so the sink posts an
-//! empty array as a probe. If the probe is accepted, the line is at fault and is dropped. Otherwise
-//! the webhook is rejecting every request (for example, because of a wrong token), and all lines
-//! stay queued until it recovers.
+//! If the webhook rejects a batch, the batch may have been too large, so its lines are retried in
+//! smaller batches. If the webhook rejects a single line, the status code does not reliably say
+//! why, so the sink posts an empty array as a probe. If the probe is accepted, the line is at fault
+//! and is dropped. Otherwise the webhook is rejecting every request (for example, because of a
+//! wrong token), and all lines stay queued until it recovers.
 
 use super::AuditError;
 use bytes::Bytes;
 use tenfour_outbound::events::webhook::Webhook;
 use tenfour_outbound::events::{SendError, Token};
 
-/// Maximum size of a batch.
+/// Maximum size of a batch, unless it consists of a single longer line.
 const POST_BYTES_MAX: usize = 1 << 20;
 
-/// Result of a write, with the number of input bytes consumed.
+/// The result of a write to the audit target. Each variant holds the number of input bytes
+/// consumed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WriteOutcome {
     Written(usize),
-    /// The target will never accept these lines.
+    /// The audit target will never accept these lines, so they are dropped.
     Rejected(usize),
 }
 
 pub(super) struct WebhookSink {
     webhook: Webhook,
-    /// Size limit of the next batch. Halved after a rejection, and then increased gradually.
+    /// Size limit of the next batch. Set to half of a rejected batch's size, and increased
+    /// gradually with each accepted batch.
     max_bytes: usize,
 }
 

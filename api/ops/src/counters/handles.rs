@@ -1,4 +1,6 @@
-//! Counters of object handles, and of the in-memory object copies that serve one-sided RDMA reads.
+//! Counters for object handles, which native clients open to read an object repeatedly, and for the
+//! copies of objects that the gateway loads into memory so that clients can read them with
+//! one-sided RDMA.
 
 use std::sync::atomic::AtomicU64;
 
@@ -18,7 +20,7 @@ pub struct HandleCounters {
     pub loads: AtomicU64,
     /// Requests to load an object into gateway memory that were declined for lack of memory.
     pub declined_loads: AtomicU64,
-    /// Copies that were evicted to free memory for another user's copy.
+    /// In-memory object copies that were evicted to make space for another user's copy.
     pub evictions: AtomicU64,
 }
 

@@ -8,8 +8,8 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// While the map is full, eviction is attempted only once per this many misses, because it is too
-/// slow to run on every request.
+/// While the map is full, eviction is attempted only once per this many lookups of unknown names,
+/// because eviction is too slow to run on every request.
 const MISSES_PER_EVICTION_ATTEMPT: usize = 1000;
 
 type CounterMap<T> = HashMap<Box<str>, Arc<T>>;
@@ -20,7 +20,7 @@ pub struct NamedCounters<T> {
     counters: ArcSwap<CounterMap<T>>,
     /// Held during an insertion, so that insertions run one at a time.
     insert_lock: Mutex<()>,
-    /// Number of lookups since the last insertion that missed while the map was full.
+    /// Lookups of unknown names while the map was full, since the last insertion.
     misses_while_full: AtomicUsize,
 }
 

@@ -13,8 +13,8 @@ pub enum Operation {
     CopyObject,
     DeleteObject,
     DeleteObjects,
-    /// `POST ?bundle`. Each key in the bundle also counts as a `GetObject` that transferred zero
-    /// bytes.
+    /// `POST ?bundle`, which reads many objects in one request. Each of its keys also counts as a
+    /// `GetObject` that transferred zero bytes.
     Bundle,
     CreateMultipartUpload,
     UploadPart,

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 use tenfour_types::metrics::{Histogram, HistogramSnapshot};
 
-/// Maximum number of distinct error codes to count. This exceeds the number that S3 defines.
+/// Maximum number of distinct error codes to count. S3 defines fewer codes than this.
 const ERROR_CODES_MAX: usize = 256;
 /// Status classes. `none` means that the client disconnected before the response.
 const STATUS_CLASSES: [&str; 6] = ["none", "1xx", "2xx", "3xx", "4xx", "5xx"];
@@ -30,7 +30,7 @@ pub enum RequestTransport {
     Rdma,
 }
 
-/// The name of each `RequestTransport`, as also used in the audit log.
+/// The name of each `RequestTransport`, indexed by discriminant. The audit log uses the same names.
 const TRANSPORT_NAMES: [&str; 3] = ["http", "http+verbs", "rdma"];
 
 /// Counts requests since the gateway's start.
@@ -81,7 +81,7 @@ pub struct CompletedRequest<'a> {
     pub bytes_received: u64,
     /// Bytes of the response body.
     pub bytes_sent: u64,
-    /// The bucket's own counters, if it has any.
+    /// The counters of the request's bucket, if per-bucket counters are kept for it.
     pub bucket: Option<&'a BucketCounters>,
 }
 
@@ -114,8 +114,9 @@ impl RequestCounters {
         self.max_buckets.load(Ordering::Relaxed) > 0
     }
 
-    /// Returns the counters of an existing bucket, or `None` if the limit on per-bucket counters is
-    /// reached. To make space, evicts the counters of buckets for which `bucket_exists` is false.
+    /// Returns the counters of the bucket `name`, which must exist, and creates them if necessary.
+    /// Returns `None` if the limit on per-bucket counters is reached. To make space, evicts the
+    /// counters of buckets for which `bucket_exists` is false.
     pub fn bucket_counters(
         &self,
         name: &str,
@@ -128,8 +129,8 @@ impl RequestCounters {
         )
     }
 
-    /// Records a request. `describe_request` supplies further details, and is called only if the
-    /// request is among the slowest.
+    /// Records a request. `describe_request` supplies the id, path and arrival time for the slow
+    /// request log, and is called only if the request is among the slowest.
     pub fn record(
         &self,
         request: &CompletedRequest<'_>,
@@ -280,7 +281,8 @@ pub struct RequestLatency {
     pub operation: String,
     /// `2xx` and so on, or `none` if the client disconnected before the response.
     pub status: String,
-    /// `http`, `http+verbs` when RDMA moved the body, or `rdma`.
+    /// `http`, `http+verbs` (HTTP, with the body transferred by RDMA), or `rdma` (the native
+    /// protocol).
     pub transport: String,
     /// Time to the last byte of the response.
     pub times: HistogramSnapshot,

@@ -1,7 +1,7 @@
 //! Keeps the slowest requests of the last one to two minutes, with the details that an operator
 //! needs to trace them.
 //!
-//! A request that is not among the slowest costs only two atomic loads.
+//! Passing a request that is not among the slowest to `record` costs only two atomic loads.
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -9,7 +9,7 @@ use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// Number of requests kept per minute.
+/// Number of requests kept per one-minute window.
 const REQUESTS_PER_WINDOW: usize = 10;
 const MINUTE_MS: u64 = 60_000;
 /// Paths are truncated to this many bytes.
@@ -40,7 +40,8 @@ pub struct SlowRequest {
 
 #[derive(Debug, Default)]
 pub struct SlowRequestLog {
-    /// Requests that take no longer than this are not recorded.
+    /// The duration of the fastest request kept in the current window, or 0 while the window is not
+    /// full. Requests that take no longer than this are not recorded.
     threshold_micros: AtomicU64,
     /// End of the current one-minute window, in milliseconds since [`CLOCK_START`].
     window_end_ms: AtomicU64,

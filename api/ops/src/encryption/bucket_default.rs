@@ -9,16 +9,16 @@ use tenfour_types::{BucketName, Level};
 /// Key under which the default encryption rule is stored in a bucket's settings.
 pub const DOCUMENT_NAME: &str = "encryption";
 
-/// The cluster feature level from which every gateway enforces [`Rule::blocks_customer_keys`].
+/// From this cluster feature level on, every gateway enforces [`Rule::blocks_customer_keys`].
 pub const BLOCKED_ENCRYPTION_TYPES_LEVEL: Level = Level(4);
 
-/// A bucket's default encryption rule. The default value means SSE-S3.
+/// A bucket's default encryption rule. `Rule::default()` means SSE-S3.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Rule {
     /// Whether the default is SSE-KMS rather than SSE-S3.
     pub is_kms: bool,
-    /// The SSE-KMS key; `None` for the default key.
+    /// The SSE-KMS key id; `None` for the cluster's default key.
     pub key_id: Option<String>,
     /// `BucketKeyEnabled`, as set by and reported to clients.
     pub bucket_key: bool,
@@ -32,8 +32,8 @@ pub struct Rule {
 struct ParsedRule(Option<Rule>);
 
 impl Rule {
-    /// Returns a bucket's rule. An unparsable rule falls back to SSE-S3, so that nothing is stored
-    /// unencrypted.
+    /// Returns a bucket's rule, or `None` if it has none. A rule that cannot be parsed is treated
+    /// as SSE-S3, so that nothing is stored unencrypted.
     pub fn from_settings(settings: &BucketSettings) -> Option<Self> {
         let text = settings.documents.get(DOCUMENT_NAME)?;
         let parse = || ParsedRule(Some(serde_json::from_str(text).unwrap_or_default()));

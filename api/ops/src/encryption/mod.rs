@@ -1,9 +1,9 @@
 //! Server-side encryption with the cluster's key (SSE-S3), a key that the client names (SSE-KMS),
 //! or a key that the client sends with each request (SSE-C).
 //!
-//! [`WriteEncryption`] holds a write's data key in two forms. The plaintext key encrypts the data
-//! before erasure coding, and the wrapped key is stored in the object's headers. All parts of a
-//! multipart upload share one data key.
+//! [`WriteEncryption`] holds a write's data key in two forms: in plaintext, to encrypt the data
+//! before erasure coding, and wrapped, to be stored with the object. All parts of a multipart
+//! upload share one data key.
 //!
 //! Invariant: an object's encryption parameters are revealed only to requesters that may read the
 //! object, and SSE-C data is revealed only to requesters that supply the key. With SSE-KMS, reading
@@ -49,8 +49,9 @@ pub struct WriteEncryption {
     /// id instead.
     key_name: Option<String>,
     /// The bucket's default encryption rule when the write started. The write fails if that rule
-    /// changes before the commit. `Some(None)` if the bucket had no rule; `None` if the write does
-    /// not depend on the rule.
+    /// changes before the commit. `None` if the write does not depend on the rule, because the
+    /// request chose SSE-S3 or SSE-KMS itself or belongs to an existing upload. `Some(None)` if the
+    /// bucket had no rule.
     bucket_rule_at_start: Option<Option<Rule>>,
     /// The requester's authorization to use the key; `None` for the gateway's own writes.
     key_authorization: Option<KeyAuthorization>,
@@ -89,7 +90,7 @@ impl WriteEncryption {
     }
 
     /// Like `for_bucket_default`, but for an object that is copied from another S3 store. If the
-    /// original is encrypted and the bucket has no default, uses SSE-S3.
+    /// original is encrypted and the bucket has no default encryption, uses SSE-S3.
     pub async fn for_copy(
         backend: &dyn Backend,
         bucket: &BucketName,
@@ -144,8 +145,8 @@ impl WriteEncryption {
         })
     }
 
-    /// Prepares the encryption of a part. `upload_headers` holds the headers that the upload was
-    /// created with.
+    /// Prepares the encryption of one part of a multipart upload. `upload_headers` holds the
+    /// headers with which the upload was created.
     pub async fn for_part(
         backend: &dyn Backend,
         access_request: &AccessRequest,
@@ -261,8 +262,8 @@ impl WriteEncryption {
             .collect()
     }
 
-    /// Wraps `authorizer` with two more checks: the bucket's default encryption must be unchanged,
-    /// and the key must still be usable.
+    /// Wraps `authorizer` with further checks: the bucket's default encryption must be unchanged,
+    /// the key must still be usable, and the requester must still be allowed to use it.
     pub fn guard<'a>(&'a self, authorizer: &'a dyn Authorize) -> EncryptionGuard<'a> {
         let encryption = self.data_key.as_ref().map(|(_, encryption)| encryption);
         EncryptionGuard::new(
@@ -428,7 +429,8 @@ pub async fn check_checksum_access(
     Ok(())
 }
 
-/// Whether the requester may still use an object's key. Uses only cached state.
+/// Whether the requester may still decrypt an object: it has permission to use the object's key,
+/// and the key is not known to be unusable. Uses only cached state.
 pub fn may_decrypt(
     backend: &dyn Backend,
     access_request: &AccessRequest,
@@ -441,8 +443,8 @@ pub fn may_decrypt(
             .is_key_unusable(&backend.config(), encryption)
 }
 
-/// Whether a response may include checksums that were not explicitly requested. Uses only cached
-/// state.
+/// Whether a response may include an object's checksums although the client did not request them.
+/// With SSE-KMS, that requires permission to use the key, and a usable key. Uses only cached state.
 pub fn may_reveal_checksums(
     backend: &dyn Backend,
     access_request: &AccessRequest,

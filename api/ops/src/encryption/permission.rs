@@ -13,8 +13,8 @@ use tenfour_types::Encryption;
 pub(super) const WRITE_ACTIONS: &[&str] = &["kms:GenerateDataKey"];
 /// Actions required to read objects.
 pub(super) const READ_ACTIONS: &[&str] = &["kms:Decrypt"];
-/// Actions required to upload parts and to complete an upload. These operations reuse the data key
-/// that was generated when the upload was created.
+/// Actions required to upload parts and to complete an upload. `kms:Decrypt` is included because
+/// these operations unwrap the data key that was generated when the upload was created.
 pub(super) const MULTIPART_ACTIONS: &[&str] = &["kms:GenerateDataKey", "kms:Decrypt"];
 
 /// Authorizes `actions` on the object's encryption key against the cached configuration. If that

@@ -67,7 +67,8 @@ pub fn conflicting_modes_error() -> Rejection {
 }
 
 /// Parses the encryption that a request specifies for a new object. Returns `None` if it specifies
-/// none. `is_connection_secure` is true if the connection is allowed to carry an SSE-C key.
+/// none. `is_connection_secure` is true if the connection may carry an SSE-C key: it is encrypted,
+/// or `allow_sse_c_over_http` is set.
 pub fn parse_for_write<T: AsRef<str>>(
     get_header: impl Fn(&str) -> Option<T>,
     is_connection_secure: bool,

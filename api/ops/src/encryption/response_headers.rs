@@ -13,7 +13,7 @@ use tenfour_types::{Encryption, EncryptionKind};
 pub type Header = (&'static str, String);
 
 /// Returns the encryption headers that every response about an object includes. For SSE-C, the
-/// key's MD5 is computed from the key in the request.
+/// response repeats the MD5 of `customer_key`, the key that the request supplied.
 pub fn for_object(
     encryption: Option<&Encryption>,
     customer_key: Option<&CustomerKey>,

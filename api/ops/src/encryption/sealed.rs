@@ -1,4 +1,5 @@
-//! Wrappers that add encryption to a write's source and to its authorization.
+//! Wrappers that add encryption to a write: `KeyedSource` wraps its data source, and
+//! `EncryptionGuard` wraps its authorizer.
 
 use super::bucket_default::Rule;
 use super::permission::KeyAuthorization;
@@ -46,8 +47,8 @@ impl Source for KeyedSource<'_> {
         self.data_key.map(|(key, _)| key)
     }
 
-    /// True for SSE-KMS and SSE-C, because the plaintext's MD5 would let someone without the key
-    /// confirm a guess of the contents.
+    /// True for SSE-KMS and SSE-C. Their ETag must not be the plaintext's MD5, which would let
+    /// someone without the key confirm a guess of the contents.
     fn hides_md5(&self) -> bool {
         self.data_key
             .is_some_and(|(_, kind)| kind != EncryptionKind::S3)
@@ -60,8 +61,8 @@ impl Source for KeyedSource<'_> {
 
 /// Wraps a write's authorizer, and rejects the write if the bucket's default encryption has changed
 /// since the write started. Without this check, a gateway with a stale configuration could store
-/// plaintext after a new default was acknowledged. The guard also rechecks that the key is usable
-/// and that the requester may use it.
+/// plaintext after a `PutBucketEncryption` request has succeeded. The guard also rechecks that the
+/// key is usable and that the requester may use it.
 pub struct EncryptionGuard<'a> {
     inner: &'a dyn Authorize,
     bucket_rule_at_start: Option<&'a Option<Rule>>,

@@ -45,7 +45,7 @@ impl Filter {
     }
 }
 
-/// Returns the first midnight that is at least `days` days after `time_ms`.
+/// Returns the first midnight at or after the time that is `days` days after `time_ms`.
 fn expiry_midnight(time_ms: u64, days: u32, day_length: Duration) -> u64 {
     let day_length_ms = day_length_in_ms(day_length);
     time_ms
@@ -85,7 +85,7 @@ impl Lifecycle {
             .filter(move |rule| rule.is_enabled && rule.filter.matches(object))
     }
 
-    /// Returns the expiry of a current object.
+    /// Returns the expiry of an object's current version.
     pub fn object_expiry(
         &self,
         object: &LifecycleObject<'_>,
@@ -139,7 +139,7 @@ impl Lifecycle {
         }))
     }
 
-    /// Returns when an incomplete upload is aborted.
+    /// Returns the time at which an incomplete multipart upload is due to be aborted.
     pub fn upload_expiry(
         &self,
         key: &str,

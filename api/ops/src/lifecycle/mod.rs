@@ -23,8 +23,8 @@ pub const DEFAULT_DAY_LENGTH: Duration = Duration::from_hours(24);
 pub struct Lifecycle {
     /// The rules, in the order in which the configuration lists them.
     pub rules: Vec<Rule>,
-    /// The minimum object size for transitions, as set by the client. It has no effect, and is only
-    /// returned to the client.
+    /// The client's setting for the minimum object size of storage class transitions. It has no
+    /// effect, and is stored only so that it can be returned to the client.
     #[serde(default)]
     pub transition_minimum: Option<String>,
 }
@@ -36,7 +36,7 @@ pub struct Rule {
     pub is_enabled: bool,
     #[serde(default)]
     pub filter: Filter,
-    /// Expiration of current objects.
+    /// Expiration of current versions.
     #[serde(default)]
     pub expiration: Option<Expiration>,
     /// Expiration of noncurrent versions.
@@ -73,13 +73,13 @@ pub enum FilterForm {
     /// At most one condition.
     #[default]
     Single,
-    /// Several conditions in an `And`.
+    /// Several conditions inside an `<And>` element.
     And,
-    /// The legacy form: a prefix on the rule itself, without a filter.
+    /// The legacy form: `<Prefix>` directly inside `<Rule>`, with no `<Filter>` element.
     Rule,
 }
 
-/// When the current object expires.
+/// When an object's current version expires.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Expiration {
     /// Days after the object was stored.

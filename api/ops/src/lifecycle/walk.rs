@@ -7,7 +7,7 @@ use tenfour_metadata_client::api::index::VersionEntry;
 /// An expired object, version or delete marker.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ExpiredEntry {
-    /// A current object.
+    /// An object's current version.
     Object(VersionEntry),
     /// A noncurrent version or delete marker.
     Version(VersionEntry),
@@ -71,7 +71,7 @@ impl ExpiryScan {
                 day_length,
             ));
             self.noncurrent_count += 1;
-            // Locked versions are left for a later scan.
+            // Skip versions that Object Lock protects; a later scan expires them.
             (has_expired && entry.attributes.is_deletable(now_ms, false))
                 .then_some(ExpiredEntry::Version(entry))
         };

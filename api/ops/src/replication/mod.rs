@@ -1,6 +1,6 @@
 //! Bucket replication: the configuration, and the selection of changes to replicate. The metadata
-//! groups store the queue of changes, and the crate `tenfour-remote` sends them. [`replica`] is the
-//! receiving side.
+//! groups store the queue of changes, and the crate `tenfour-remote` sends the changes to the
+//! destination. [`replica`] is the receiving side.
 
 pub mod replica;
 
@@ -15,11 +15,11 @@ use tenfour_metadata_client::api::{Bucket, IndexCommand, Precondition};
 use tenfour_types::level::REMOTES_LEVEL;
 use tenfour_types::{Attributes, Level, Versioning};
 
-/// IAM action that allows replicating into a bucket of a remote (another S3 store), using the
-/// operator's credentials for that remote.
+/// IAM action that allows replicating to a bucket on a remote (another S3 store), with the
+/// credentials that the operator configured for that remote.
 pub const USE_REMOTE_ACTION: &str = "tenfour:UseRemote";
 
-/// A bucket of a remote.
+/// The destination of replication: a bucket on a remote.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Destination {
     pub remote: String,
@@ -39,7 +39,7 @@ impl std::fmt::Display for Destination {
     }
 }
 
-/// Checks a destination before a configuration is stored.
+/// Validates a destination before a replication configuration is stored.
 #[async_trait::async_trait]
 pub trait DestinationCheck: Send + Sync {
     /// Fails unless `destination` exists, has versioning enabled, and can receive replicas of
@@ -49,7 +49,8 @@ pub trait DestinationCheck: Send + Sync {
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Rule {
-    /// A disabled rule selects no versions, but those that it has queued are still sent.
+    /// A disabled rule queues no new versions. Versions that are already queued are still
+    /// replicated.
     pub is_disabled: bool,
     pub filter: Filter,
     /// The storage class of replicas; `None` keeps each version's own storage class.
@@ -62,17 +63,18 @@ pub struct Rule {
 /// A bucket's replication configuration, as stored in its settings.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ReplicationConfig {
-    /// Flattened, because the buckets that use a remote are found by the top-level JSON field
-    /// `remote`.
+    /// Flattened, because the code that lists a remote's buckets expects `remote` at the top level
+    /// of the JSON.
     #[serde(flatten)]
     pub destination: Destination,
     /// Highest priority first.
     pub rules: Vec<Rule>,
     /// The document that GetBucketReplication returns.
     pub xml: String,
-    /// Changes whenever the existing versions must be scanned again. `tenfour_report` reads it too.
+    /// Identifies the scan that queues the bucket's existing versions; a new id starts a new scan.
+    /// `tenfour_report` also reads this JSON field.
     scan_id: u64,
-    /// Whether the scan includes the existing versions of all rules, at an operator's request.
+    /// Set when an operator requests a resync: every rule then also selects existing versions.
     is_resync: bool,
 }
 
@@ -118,7 +120,8 @@ impl ReplicationConfig {
         }
     }
 
-    /// Returns a configuration that queues every version that a rule selects, whatever its age.
+    /// Returns a copy that starts a new scan, which queues every version that a rule selects,
+    /// including those written before the rule existed.
     pub fn with_resync(&self) -> Self {
         Self {
             scan_id: new_scan_id(),
@@ -171,11 +174,12 @@ fn new_scan_id() -> u64 {
     rand::random::<u64>().max(1)
 }
 
-/// Prepares a command that may add a version: sets the version id's `order` to the current time,
-/// and marks the version for replication if a rule selects it. The commit is rejected if `settings`
-/// are stale, so no version escapes a new rule.
+/// Prepares a command that may add a version for replication: sets the version id's `order` to the
+/// current time, and marks the version as pending if a rule selects it. The commit is rejected if
+/// `settings` are stale, so a new rule cannot miss a version.
 pub fn prepare(mut command: IndexCommand, settings: &BucketSettings, level: Level) -> IndexCommand {
-    // Versioning can be suspended under a configuration if both were changed at the same time.
+    // Check for `Off` only: concurrent updates can leave a bucket with both suspended versioning
+    // and a replication configuration.
     if settings.versioning == Versioning::Off || level < REMOTES_LEVEL {
         return command;
     }
@@ -198,8 +202,8 @@ pub fn prepare(mut command: IndexCommand, settings: &BucketSettings, level: Leve
             marker,
             ..
         } => (key, marker, None),
-        // An imported version is queued like a version that a client wrote. A replica is not
-        // queued.
+        // Queue an imported version as if a client had written it. Do not queue a replica, which
+        // already has a replication status.
         IndexCommand::PlaceVersion {
             key,
             manifest,
@@ -216,9 +220,10 @@ pub fn prepare(mut command: IndexCommand, settings: &BucketSettings, level: Leve
         }
         _ => return command,
     };
-    // Replicas keep their ids, and ids determine which version is current. Order ids by time,
-    // because the Raft log indexes of two clusters cannot be compared. Otherwise an old version
-    // that arrives after a failover could hide a newer write.
+    // A replica keeps its original's version id, and the id's `order` determines which version is
+    // current. Use the time as `order`, because the Raft log indexes of two clusters cannot be
+    // compared. With log indexes, an old version that is replicated after a failover could hide a
+    // newer write.
     new_version.attributes.id.order = now_ms();
     let Some(config) = ReplicationConfig::for_bucket(settings) else {
         return command;
@@ -234,8 +239,8 @@ pub fn prepare(mut command: IndexCommand, settings: &BucketSettings, level: Leve
         ReplicationStatus::Pending.write_to(&mut manifest.headers);
     }
     match command {
-        // As in S3, delete markers that lifecycle rules create are not replicated. Only those
-        // markers have a `Version` precondition.
+        // As in S3, delete markers that lifecycle rules create are not replicated. Only lifecycle
+        // deletions add a marker with a `Version` precondition.
         IndexCommand::DeleteVersion {
             bucket,
             key,

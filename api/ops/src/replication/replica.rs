@@ -1,9 +1,9 @@
 //! The receiving side of replication between two tenfour clusters.
 //!
-//! A replica is an ordinary PutObject, CreateMultipartUpload or DeleteObject with headers that give
-//! the original's version id, time and ETag. The header names start with `x-amz-`, so the signature
-//! must cover them. If the key already has that version, the request is rejected with
-//! `PreconditionFailed`.
+//! A replica is written by an ordinary PutObject, CreateMultipartUpload or DeleteObject request,
+//! with extra headers for the original's version id, modification time and ETag. The header names
+//! start with `x-amz-`, so the signature must cover them. If the key already has that version, the
+//! request is rejected with `PreconditionFailed`.
 
 use super::DOCUMENT_NAME;
 use crate::conditions::parse_etag;
@@ -17,14 +17,15 @@ use tenfour_metadata_client::api::{Bucket, Config, IndexCommand};
 use tenfour_types::level::REMOTES_LEVEL;
 use tenfour_types::{Attributes, Headers, Manifest, ObjectKey, VersionRef, Versioning};
 
-/// The version id, in the format of a listing marker. That format also gives the sort position of a
-/// null or imported version.
+/// The version id, formatted as a pagination marker for version listings. Unlike the plain id, that
+/// format includes the sort position of a null or imported version.
 const VERSION_HEADER: &str = "x-amz-tenfour-replica-version";
 /// `Last-Modified`, in milliseconds since the Unix epoch.
 const MODIFIED_HEADER: &str = "x-amz-tenfour-replica-modified";
 const ETAG_HEADER: &str = "x-amz-tenfour-replica-etag";
-/// Response header of GetBucketVersioning, with the [`bucket_fingerprint`]. It tells a sender that
-/// the bucket accepts replicas and keeps their version id, time and ETag.
+/// Response header of GetBucketVersioning that holds the [`bucket_fingerprint`]. Its presence tells
+/// the source cluster that the bucket accepts replicas and preserves their version id, time and
+/// ETag.
 pub const FINGERPRINT_HEADER: &str = "x-tenfour-bucket";
 
 const PRECONDITION_HEADERS: [&str; 4] = [
@@ -58,7 +59,7 @@ pub fn request_headers(identity: &VersionIdentity) -> Vec<(&'static str, String)
 pub struct Replica(VersionIdentity);
 
 impl Replica {
-    /// Returns `None` for an ordinary request.
+    /// Parses the replication headers. Returns `None` if the request has none of them.
     pub fn parse(get_header: impl Fn(&str) -> Option<String>) -> Result<Option<Self>, Rejection> {
         let [version, modified, etag] =
             [VERSION_HEADER, MODIFIED_HEADER, ETAG_HEADER].map(get_header);
@@ -133,7 +134,8 @@ impl Replica {
         check(&*backend.refresh_config().await?)
     }
 
-    /// Marks a new object or upload as this replica.
+    /// Stores the original's identity and the `REPLICA` status in the headers of a new object or
+    /// upload.
     pub fn add_to_headers(&self, headers: &mut Headers) {
         self.0.add_to_headers(headers);
         ReplicationStatus::Replica.write_to(headers);

@@ -42,7 +42,8 @@ struct AccessDetails {
     main_action: &'static str,
     key: Option<String>,
     resource: String,
-    /// Condition keys supplied by the operation rather than by the request's headers.
+    /// Condition keys and their values, supplied by the operation rather than by the request's
+    /// headers.
     extra_condition_keys: Vec<(String, String)>,
     /// Lower-case prefixes of the condition keys that must not be taken from the request's headers.
     ignored_prefixes: &'static [&'static str],
@@ -51,7 +52,8 @@ struct AccessDetails {
     initiator: Option<String>,
     /// Another request that has to be allowed as well.
     prerequisite: Option<AccessRequest>,
-    /// The cached condition context, and the identity for which it was built.
+    /// The IAM condition keys built by `condition_context`, and the identity for which they were
+    /// built.
     cached_context: Mutex<Option<(Arc<Identity>, Arc<Context>)>>,
 }
 
@@ -139,7 +141,8 @@ impl AccessRequest {
         });
     }
 
-    /// Sets the event kind, for an object that is created by something other than a PUT.
+    /// Returns a copy that reports `kind` in bucket notifications. Used for objects that are not
+    /// created by a PUT.
     pub fn with_event_kind(&self, kind: EventKind) -> Self {
         Self {
             event_kind: kind,
@@ -147,7 +150,9 @@ impl AccessRequest {
         }
     }
 
-    /// Returns a request for `actions` on the object `key`, or on the bucket if `key` is `None`.
+    /// Returns a request with the same requester and bucket, for `actions` on the object `key`, or
+    /// on the bucket if `key` is `None`. Does not keep this request's extra condition keys, object
+    /// attributes or prerequisite.
     pub fn for_actions(&self, actions: &[&'static str], key: Option<&str>) -> Self {
         let (actions, key) = (actions.to_vec(), key.map(str::to_owned));
         let resource = self.resource_arn(key.as_deref());
@@ -199,9 +204,9 @@ impl AccessRequest {
         })
     }
 
-    /// Like [`Self::with_condition_keys`], but first drops the existing keys that start with one of
-    /// the lower-case `ignored_prefixes`. This prevents a header that the operation ignores from
-    /// satisfying a policy condition.
+    /// Like [`Self::with_condition_keys`], but first drops the existing condition keys that start
+    /// with one of the lower-case `ignored_prefixes`. Otherwise a client could satisfy a policy
+    /// condition with a header that the operation ignores.
     pub fn replacing_condition_keys(
         &self,
         ignored_prefixes: &'static [&'static str],
@@ -263,8 +268,8 @@ impl AccessRequest {
         matches!(self.details.object, ObjectState::Absent)
     }
 
-    /// Returns whether the object state that the request was authorized against differs from
-    /// `attributes`.
+    /// Returns whether the object has changed since it was looked up for this request, given its
+    /// current `attributes`. Returns `false` if it was never looked up.
     pub fn is_stale_for(&self, attributes: &Attributes) -> bool {
         match &self.details.object {
             ObjectState::Unknown => false,
@@ -281,8 +286,8 @@ impl AccessRequest {
     }
 
     /// Authorizes the request against the cached configuration, and returns the bucket. On failure,
-    /// refreshes the configuration and retries. An anonymous request is not retried, because the
-    /// configuration was already refreshed for that request.
+    /// refreshes the configuration and retries. An anonymous request is not retried here, because
+    /// the front end refreshes the configuration for it, at a limited rate.
     pub async fn resolve_bucket(&self, backend: &dyn Backend) -> Result<Bucket, OpError> {
         match self.check(&backend.config()) {
             Err(_) if !self.requester.is_anonymous() => {
@@ -325,8 +330,8 @@ impl AccessRequest {
                 || identity_policies_use_tags(config))
     }
 
-    /// Returns whether the requester may also perform `action` on the same object. A denial does
-    /// not fail the request.
+    /// Returns whether the requester may also perform `action` on the same object. The decision is
+    /// not audited, and a denial does not fail this request.
     pub fn also_allows(&self, config: &Config, action: &'static str) -> bool {
         self.with_details(AccessDetails {
             actions: vec![action],
@@ -385,8 +390,8 @@ impl AccessRequest {
             .buckets
             .get(&self.bucket)
             .ok_or(AccessError::NoSuchBucket)?;
-        // Current clients send the account id as the expected owner. Clients of release 0.1 send
-        // the owner's access key.
+        // S3 clients send the account id as the expected bucket owner. Clients written for tenfour
+        // 0.1 send the owner's access key.
         let is_expected_owner = |owner: &String| *owner == bucket.owner || owner == ACCOUNT;
         if self.expected_owner.as_ref().is_none_or(is_expected_owner) {
             Ok((identity, bucket.clone()))
@@ -464,7 +469,8 @@ impl AccessRequest {
         })
     }
 
-    /// Returns the grant in the bucket's or the object's ACL that allows `action`.
+    /// Returns a description of the grant in the bucket's or the object's ACL that allows `action`,
+    /// if there is one.
     fn acl_grant(
         &self,
         bucket: &Bucket,
@@ -560,8 +566,8 @@ fn identity_policies_use_tags(config: &Config) -> bool {
 }
 
 impl Authorize for AccessRequest {
-    /// Temporary credentials map to their user or role, so that opening more sessions does not
-    /// increase a user's share of a fair queue.
+    /// Returns the name under which the request is fair-queued. Temporary credentials count as
+    /// their user or role, so that opening more sessions does not increase a user's share.
     fn account(&self) -> &str {
         match self
             .requester
@@ -624,12 +630,14 @@ impl Authorize for AccessRequest {
     }
 }
 
-/// Authorizes only the internal object lookup that precedes an access decision. The lookup's result
-/// must not reach the client before the request itself is authorized.
+/// An authorizer for the internal object lookup that precedes an access decision. It checks the
+/// credentials and the bucket, but no policies or ACLs, so the lookup's result must not reach the
+/// client before the request itself is authorized.
 pub struct LookupAuthorizer<'a>(pub &'a AccessRequest);
 
 impl LookupAuthorizer<'_> {
-    /// Fails for an unknown requester or a missing bucket.
+    /// Returns the bucket, without evaluating policies or ACLs. Fails if the requester is unknown
+    /// or the bucket does not exist.
     pub async fn resolve_bucket(&self, backend: &dyn Backend) -> Result<Bucket, OpError> {
         match self.check(&backend.config()) {
             Err(_) if !self.0.requester.is_anonymous() => {

@@ -10,14 +10,15 @@ use tenfour_access::{ACCOUNT, Principal, Request, matching_statements};
 use tenfour_metadata_client::api::{Bucket, Config};
 use tenfour_types::{BucketName, ObjectKey};
 
-/// Whether a bucket accepts a log object from the service `logging.s3.amazonaws.com`.
+/// Whether a bucket allows the service principal `logging.s3.amazonaws.com` to write an access log
+/// object.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LogDeliveryDecision {
     /// The bucket's policy or ACL allows the write.
     Granted,
     /// The bucket's policy denies the write, or cannot be parsed.
     Denied,
-    /// Neither granted nor denied.
+    /// The bucket's policy and ACL neither allow nor deny the write.
     Unspecified,
 }
 

@@ -18,7 +18,7 @@ const ARN_PREFIX: &str = "arn:aws:s3:::";
 /// Maximum number of prefixes that are examined in one bucket.
 const PREFIXES_MAX: usize = 200;
 
-/// The console shows a prefix if any of these actions is allowed on it.
+/// The console shows a prefix as a folder if any of these actions is allowed on it.
 const BROWSING_ACTIONS: [&str; 3] = [LIST_BUCKET, GET_OBJECT, PUT_OBJECT];
 const OBJECT_ACTIONS: [&str; 9] = [
     GET_OBJECT,
@@ -60,7 +60,8 @@ pub struct Probe<'a> {
     config: &'a Config,
     requester: Requester,
     identity: Arc<Identity>,
-    /// The resources in the requester's own policies, without `ARN_PREFIX`.
+    /// The resource prefixes that the requester's identity and session policies name, without
+    /// `ARN_PREFIX`.
     own_resources: Vec<String>,
 }
 
@@ -109,8 +110,8 @@ impl<'a> Probe<'a> {
             .collect()
     }
 
-    /// Checks `s3:CreateBucket` and `s3:PutObject`, and returns the actions that the requester may
-    /// perform on at least one bucket. Bucket policies and ACLs are not considered.
+    /// Returns those of `s3:CreateBucket` and `s3:PutObject` that the requester may perform on at
+    /// least one bucket. Bucket policies and ACLs are not considered.
     pub fn actions_allowed_somewhere(&self) -> Vec<&'static str> {
         let is_allowed = |action: &str, is_object_action: bool| {
             let resource_patterns = self
@@ -156,7 +157,8 @@ impl<'a> Probe<'a> {
     ) -> bool {
         let request = self.requester.access_request(bucket.name.clone(), None);
         let request = if OBJECT_ACTIONS.contains(&action) {
-            // Only a wildcard in a policy matches this `*`.
+            // To test all objects below `prefix`, use a key that ends in a literal `*`, which only
+            // a wildcard in a policy matches.
             let key = key.map_or_else(|| format!("{prefix}*"), str::to_owned);
             request
                 .for_actions(&[action], Some(&key))
@@ -205,8 +207,8 @@ impl<'a> Probe<'a> {
         }
         let parent_permissions = self.browsing_permissions(bucket, parent);
         for prefix in candidates.into_iter().take(PREFIXES_MAX) {
-            // Do not reveal a prefix that adds no permission: the bucket policy may name it for
-            // another user.
+            // Do not reveal a prefix that gives this requester no extra permission: the bucket
+            // policy may name it in a statement about another user.
             let adds_permission = || {
                 let mut permissions = self
                     .browsing_permissions(bucket, prefix)
@@ -225,8 +227,8 @@ impl<'a> Probe<'a> {
         prefixes
     }
 
-    /// Whether the requester may list, read or write anywhere in the bucket. Access that everybody
-    /// has does not count, so that the names of public buckets are not revealed.
+    /// Whether the requester may list, read or write anywhere in the bucket. Access that anonymous
+    /// requesters also have does not count, so that the names of public buckets are not revealed.
     pub fn may_use(&self, bucket: &Bucket) -> bool {
         let probe_access = |probe: &Self| {
             (
@@ -249,7 +251,7 @@ impl<'a> Probe<'a> {
                 ))
     }
 
-    /// Whether the requester may list the bucket without the help of its policy or ACL.
+    /// Whether the requester may list the bucket even if the bucket's policy and ACL are ignored.
     fn may_list_without_bucket_grants(&self, bucket: &Bucket) -> bool {
         let policies = ApplicablePolicies {
             is_owner: self.identity.owner.as_ref() == Some(&bucket.owner),

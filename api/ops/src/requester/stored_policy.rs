@@ -32,8 +32,8 @@ impl<'a> StoredPolicy<'a> {
         let text_and_ids = document
             .split_once('\0')
             .and_then(|(text, ids)| Some((text, serde_json::from_str(ids).ok()?)));
-        // If the ids cannot be parsed, leave them in the text. The whole policy then fails to
-        // parse, which denies access.
+        // If the JSON after the NUL is invalid, treat the whole document as the policy text. The
+        // policy then fails to parse, which denies access.
         let (text, ids) = text_and_ids.unwrap_or((document.as_str(), PrincipalIds::new()));
         Some(Self { text, ids })
     }

@@ -23,12 +23,12 @@ pub struct Entry {
     /// The first denial. If nothing was denied, the verdict on the operation's main action, which
     /// is evaluated first.
     pub verdict: Verdict,
-    /// The version that the request named for this resource.
+    /// The version id that the request specified for this resource.
     pub version_id: Option<String>,
     /// The S3 error code, if the operation failed for this resource alone, as in a multi-object
     /// delete.
     pub error: Option<String>,
-    /// The arguments of an operator's command, without secrets.
+    /// The arguments of an admin command, without secrets.
     pub arguments: Option<String>,
 }
 
@@ -52,8 +52,8 @@ impl AuditTrail {
     /// that one was made with an older configuration.
     pub fn record(&self, verdict: Verdict) {
         let verdicts = &mut self.0.lock().verdicts;
-        // Drop verdicts without an action. These are denials from an earlier attempt that failed
-        // before it evaluated any action.
+        // Drop verdicts with an empty action. They are denials from an earlier authorization
+        // attempt of this request, which failed before it evaluated any action.
         verdicts.retain(|recorded_verdict| !recorded_verdict.action.is_empty());
         let has_same_action_and_resource = |recorded_verdict: &&mut Verdict| {
             recorded_verdict.action == verdict.action
@@ -95,7 +95,7 @@ impl AuditTrail {
         self.0.lock().error = Some(code.to_owned());
     }
 
-    /// Records the arguments of an operator's command, which must not include secrets.
+    /// Records the arguments of an admin command. They must not include secrets.
     pub fn record_arguments(&self, arguments: String) {
         self.0.lock().arguments = Some(arguments);
     }
@@ -108,8 +108,8 @@ impl AuditTrail {
             .or_else(|| state.branches.iter().find_map(|branch| branch.first()))
     }
 
-    /// Returns the verdict of [`AuditTrail::first`] without copying it. The trail is incomplete
-    /// afterwards.
+    /// Removes and returns the verdict of the [`AuditTrail::first`] entry, which avoids a copy. The
+    /// trail is incomplete afterwards.
     pub fn take_verdict(&self) -> Option<Verdict> {
         let mut state = self.0.lock();
         match state.entry_position() {

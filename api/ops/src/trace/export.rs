@@ -1,4 +1,4 @@
-//! Trace sampling, and batched export to a collector with OTLP over HTTP.
+//! Trace sampling, and batched export of spans to an OpenTelemetry collector with OTLP over HTTP.
 //!
 //! Requests never wait for the collector. Spans that the collector does not accept are dropped and
 //! counted.
@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout};
 
 /// Maximum number of queued spans; further ones are dropped.
 const QUEUED_SPANS_MAX: usize = 20_000;
-/// Maximum number of spans per message.
+/// Maximum number of spans per export request.
 const BATCH_SPANS_MAX: usize = 1000;
 const EXPORT_INTERVAL: Duration = Duration::from_secs(1);
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -29,8 +29,8 @@ const WARNING_INTERVAL: Duration = Duration::from_mins(10);
 pub struct TracingConfig {
     /// URL of the collector, such as `http://127.0.0.1:4318`.
     pub endpoint: String,
-    /// Fraction of requests to trace, from 0 to 1. Requests that the client marks as sampled are
-    /// always traced.
+    /// Fraction of requests to trace, from 0 to 1. If the client sends a trace context, its sampled
+    /// flag decides instead.
     pub sample_rate: f64,
     /// This gateway's name.
     pub gateway_name: String,

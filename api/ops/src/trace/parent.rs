@@ -16,8 +16,8 @@ pub struct TraceParent {
 }
 
 impl TraceParent {
-    /// Parses `VERSION-TRACE-SPAN-FLAGS` in lower-case hexadecimal. Later versions may append
-    /// further fields.
+    /// Parses `VERSION-TRACE-SPAN-FLAGS` in lower-case hexadecimal. Later versions of the header
+    /// format may append further fields.
     pub fn parse(text: &[u8]) -> Option<Self> {
         let text = str::from_utf8(text).ok()?;
         let mut parts = text.split('-');

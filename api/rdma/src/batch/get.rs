@@ -1,5 +1,5 @@
-//! Handles `GetMany`. The objects are packed into shared chunks, so many small objects need only
-//! one RDMA WRITE.
+//! Handles `GetMany`. The objects are written back to back into the client's buffer, so many small
+//! objects need only one RDMA WRITE.
 
 use super::bounded_key;
 use crate::context::{RequestState, SessionContext};
@@ -67,7 +67,8 @@ impl SessionContext {
                         offset += range_bytes(&object);
                         state.transports = object.transports;
                         let result = self.write_object(&mut writer, read, object).await;
-                        // The client may have received a part of the object, so audit the read.
+                        // The client may already have received some of the object's data, so audit
+                        // the read before failing the batch.
                         let result = result.inspect_err(|error| {
                             self.finish_item(&item_state, &Err(error.clone()));
                         })?;
@@ -89,7 +90,8 @@ impl SessionContext {
         Ok(Response::BatchDone)
     }
 
-    /// Returns the state with which the items are recorded, one after another, and a read for each.
+    /// Returns one `RequestState`, which is reused to audit and count each item in turn, and the
+    /// read request of each item.
     fn start_reads(
         &self,
         batch_access: &AccessRequest,
@@ -123,8 +125,8 @@ impl SessionContext {
         Ok((item_state, items.iter().map(to_read).collect()))
     }
 
-    /// Appends an object's data. An inner error fails only this object. An outer error means that
-    /// nothing more can be written to the client.
+    /// Writes an object's data to the client, after the previous object's. The inner error fails
+    /// only this object. The outer error means that nothing more can be written to the client.
     async fn write_object(
         &self,
         writer: &mut ClientMemoryWriter<'_>,

@@ -1,7 +1,7 @@
 //! `GetMany` and `PutMany`: receiving their items, and sending their results.
 //!
-//! Each item is authorized, audited and counted like a single request. An error that fails the whole
-//! batch is recorded as one request.
+//! Each item is authorized, audited and counted as if it were a separate request. An error that
+//! fails the whole batch is audited and counted once.
 
 mod get;
 mod open;
@@ -20,11 +20,13 @@ use tenfour_types::native::{Request, ToClient, VersionSelector};
 use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 
-/// This many batch items count as one extra request toward a user's limit on requests in flight.
+/// A batch counts as one extra request toward the user's limit on requests in flight for every this
+/// many items.
 const ITEMS_PER_PERMIT: u32 = 32;
 
 impl SessionContext {
-    /// Checks a batch against the limits, and charges it to the user.
+    /// Validates a batch's item count and version selector, and takes the batch's extra permits
+    /// from the user's limit on requests in flight.
     fn admit_batch(
         &self,
         version_selector: VersionSelector<'_>,
@@ -50,7 +52,8 @@ impl SessionContext {
         count: u32,
         extract_items: fn(FollowUp) -> Option<Vec<T>>,
     ) -> Result<Vec<T>, Rejection> {
-        // All messages share one deadline, so that a client cannot prolong a batch item by item.
+        // All messages with items share one deadline, so that a client cannot keep a batch open by
+        // sending its items slowly.
         let (mut items, deadline) = (Vec::new(), self.client_deadline());
         while items.len() < count as usize {
             let follow_up = next_follow_up(state, deadline).await?;
@@ -67,8 +70,9 @@ impl SessionContext {
         Instant::now() + self.shared.idle_timeout.scaled()
     }
 
-    /// Starts the audit record and metrics of the item at `position`. `request` is the equivalent
-    /// single request. Returns the item's state, and either its access request or its rejection.
+    /// Starts the audit record and metrics of the item at `position` in the batch. `request` is the
+    /// item expressed as a standalone request. Returns the item's state, and either its access
+    /// request or its rejection.
     fn start_item(
         &self,
         (batch_access, batch_state): (&AccessRequest, &RequestState),

@@ -41,8 +41,9 @@ impl SessionContext {
         let mut results = Vec::with_capacity(reads.len());
         for ((object, read), item_state) in objects.into_iter().zip(reads).zip(item_states) {
             let result = object.and_then(|object| {
-                // An import must copy this object first, which could delay the batch for minutes.
-                // The client repeats the item as a single open.
+                // The object is still in the import source, and must be copied before it can be
+                // opened, which could delay the batch for minutes. On `SlowDown`, the client
+                // retries the item as a standalone open.
                 if object.is_passed_through() {
                     return Err(slow_down());
                 }

@@ -74,8 +74,8 @@ impl SessionContext {
         Ok(Response::BatchDone)
     }
 
-    /// Grants the client a buffer for all bodies. Returns the buffer once the client has written it
-    /// and can no longer change it.
+    /// Grants the client RDMA write access to one buffer for all bodies. Returns the buffer once
+    /// the client has written it and the access has been revoked.
     async fn receive_bodies(
         &self,
         total_bytes: usize,
@@ -83,8 +83,8 @@ impl SessionContext {
     ) -> Result<(Frozen, MemoryPermit), Rejection> {
         let lease = self.allocator.lease(total_bytes.max(1)).await;
         let (mut buffer, permit) = lease.map_err(|_| slow_down())?;
-        // Zero the buffer. Otherwise a client could skip the write, and learn the buffer's previous
-        // contents by guessing their digest.
+        // Zero the buffer. Otherwise a client could skip the RDMA WRITE, and learn the buffer's
+        // previous contents by guessing their digest.
         buffer.fill(0);
         if total_bytes == 0 {
             return Ok((buffer.freeze(), permit));

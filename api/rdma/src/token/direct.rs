@@ -1,4 +1,5 @@
-//! Direct reads for HTTP requests whose descriptor names a dynamically connected (DC) target.
+//! Direct reads for HTTP requests whose RDMA descriptor names a dynamically connected (DC) target.
+//! The nodes write the data straight into the client's memory.
 
 use super::outgoing::DeliverError;
 use crate::direct::{byte_range, for_each_stripe, missing_runs};
@@ -35,10 +36,12 @@ impl PortWindows {
 }
 
 /// Asks the nodes to write a body to `memory`, which must be large enough. For each range that no
-/// node delivered, calls `write_range` with the range's data stream, offset and length.
+/// node delivered, calls `write_range` with the range's data stream, offset and length, so that the
+/// gateway writes it instead.
 ///
-/// If all nodes of a stripe fail, they probably cannot reach the client, and the gateway sends the
-/// rest of the body. Otherwise every further stripe would wait for its nodes' leases to expire.
+/// If all nodes of a stripe fail, they probably cannot reach the client, so the gateway writes the
+/// rest of the body. Otherwise every further stripe would wait for its nodes' time-limited
+/// permission to write to expire.
 pub(super) async fn read_to_dc_target<F>(
     body: &mut dyn BodyStream,
     memory: DcMemory,

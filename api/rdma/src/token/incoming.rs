@@ -1,5 +1,5 @@
-//! Receives the body of a PUT or part over RDMA: by READs from the client's memory, or from a
-//! staging buffer that the client has written and can no longer access.
+//! Receives the body of an HTTP PUT or UploadPart over RDMA: by RDMA READs from the client's
+//! memory, or from a staging buffer that the client has written and can no longer access.
 //!
 //! Invariant: `finish` succeeds only if exactly the announced number of bytes arrived, and every
 //! digest and checksum from the client is correct.
@@ -24,13 +24,13 @@ pub struct ExpectedChecksums {
     pub md5: Option<[u8; 16]>,
     /// The client's checksum, if any.
     pub checksum: Option<Checksum>,
-    /// The client's checksum, if its algorithm is verified but not stored.
+    /// The client's checksum, if it uses an algorithm that is verified but not stored.
     pub transient_checksum: Option<TransientChecksum>,
-    /// Additional algorithms to compute for storage.
+    /// Additional checksum algorithms to compute and store with the object.
     pub stored_kinds: Vec<ChecksumKind>,
 }
 
-/// A request body that arrives over RDMA.
+/// The body of an HTTP request with an RDMA token. The data arrives over RDMA.
 pub struct TokenSource {
     size: u64,
     bytes_read: u64,
@@ -175,8 +175,8 @@ impl TokenSource {
     }
 
     /// Waits for the outstanding READs of a failed PUT. Call this before sending the error, because
-    /// the client then revokes access to its memory. A READ of that memory would break the
-    /// connection and all its other transfers.
+    /// the client then revokes access to its memory. A READ that arrives after that would break the
+    /// connection, and fail all its other transfers.
     pub async fn drain(&mut self) {
         let Transfer::Pull(pull) = &mut self.transfer else {
             return;

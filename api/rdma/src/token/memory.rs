@@ -46,7 +46,8 @@ impl TokenMemory {
         matches!(self.route, Route::Connection(_))
     }
 
-    /// Converts a cuObject descriptor; `None` if it describes no valid buffer.
+    /// Converts a descriptor from NVIDIA's cuObject client. Returns `None` if it describes no valid
+    /// buffer.
     pub fn from_dc_descriptor(descriptor: &DcDescriptor) -> Option<Self> {
         let (address, bytes) = descriptor.buffer()?;
         let DcDescriptor {

@@ -6,17 +6,18 @@
 //! There are three modes.
 //!
 //! A *connection* (`/.s3rdma-rc/connect`) carries many transfers. Each request names client memory,
-//! which the gateway reads or writes. The client can access no gateway memory.
+//! which the gateway reads or writes. The client cannot access any gateway memory.
 //!
-//! A *dynamically connected (DC) target* (cuObject) works the same way, but needs no connection:
-//! the descriptor has all the addressing that a DC-capable device needs.
+//! A *dynamically connected (DC) target* (NVIDIA cuObject) works the same way, but needs no
+//! connection: the descriptor has all the addressing that a DC-capable device needs.
 //!
 //! A *negotiated transfer* (`/.hipobj-rc/…`) is set up for a single request. For a PUT, the client
 //! writes into a gateway buffer that is exposed only to the client's queue pair and is exactly as
 //! long as the object. The client's access is revoked before any data is used.
 //!
-//! The device is opened, and memory is registered, when the first client connects. Neither is
-//! shared with the cluster's internal traffic or with the native protocol.
+//! The RDMA device is opened, and memory is registered, when the first client connects. Neither the
+//! device handle nor the memory is shared with the cluster's internal traffic or with the native
+//! protocol.
 //!
 //! Invariants: data is hashed and stored only from memory that the client cannot change. A transfer
 //! that cannot be served is rejected, never treated as an empty body.
@@ -70,17 +71,19 @@ const DEFAULT_DC_KEY: u64 = 0xffee_ddcc;
 /// Configuration of header-controlled RDMA transfers.
 #[derive(Debug, Clone)]
 pub struct TokenConfig {
-    /// Total registered memory for clients, in bytes. The default, 0, disables the feature, and all
-    /// descriptors are declined.
+    /// Total registered memory for clients, in bytes. The default, 0, disables these transfers, and
+    /// every request for one is declined.
     pub memory_bytes: usize,
-    /// The address at which clients reach the RDMA device; by default, the first usable device and
-    /// address.
+    /// The IP address at which clients reach the RDMA device. By default, the first usable device
+    /// and address are used.
     pub address: Option<IpAddr>,
-    /// The access key of DC targets, which descriptors do not include. Defaults to cuObject's key.
+    /// The access key of clients' DC targets. It must be configured, because descriptors do not
+    /// include it. Defaults to cuObject's key.
     pub dc_key: u64,
     /// Idle connections are closed after this long; 5 minutes by default.
     pub idle_timeout: Duration,
-    /// A prepared transfer expires unless it starts within this time; 10 s by default.
+    /// A negotiated transfer expires unless the client reports it ready within this time after
+    /// preparing it; 10 s by default.
     pub ready_timeout: Duration,
     /// How long to wait for a client's RDMA WRITE; 30 s by default.
     pub write_timeout: Duration,
@@ -111,7 +114,8 @@ impl Default for TokenConfig {
 /// Why an RDMA transfer failed. Nothing was stored.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum TransferError {
-    /// The descriptor is invalid, or refers to something that does not exist.
+    /// The descriptor is malformed, names a connection that does not exist, or has too small a
+    /// buffer.
     #[error("{0}")]
     Invalid(String),
     /// This gateway cannot serve the descriptor.
@@ -132,7 +136,7 @@ pub enum TransferError {
     /// The transfer was never prepared, has already run, or was cancelled.
     #[error("No such prepared RDMA transfer. It may have already run, or expired.")]
     NoSuchTransfer,
-    /// The cookie does not match the prepared transfer.
+    /// The cookie (a value that the client chose when it prepared the transfer) does not match.
     #[error(
         "The cookie does not match that of the prepared RDMA transfer. The transfer has been cancelled."
     )]
@@ -183,7 +187,7 @@ pub struct TokenService {
     config: TokenConfig,
     device_state: tokio::sync::Mutex<DeviceState>,
     sessions: Arc<Sessions>,
-    /// Set once the device has been opened.
+    /// The device's memory pool. Set once the device has been opened.
     pool: Mutex<Option<Pool>>,
     port_windows: PortWindows,
 }
@@ -300,8 +304,8 @@ impl TokenService {
         }
     }
 
-    /// Connects to a client's queue pair. The user `owner` may run any number of transfers over the
-    /// connection.
+    /// Connects to a client's queue pair. Only the user `owner` may use the connection, for any
+    /// number of transfers.
     pub async fn connect(
         &self,
         owner: &str,
@@ -419,9 +423,10 @@ impl TokenService {
         ))
     }
 
-    /// Writes `body`, which is `body_len` bytes long, into the client's memory. If the descriptor
-    /// is not supported, nothing is consumed from `body`. If possible, the nodes write directly to
-    /// a DC target, with at most `window_bytes` in flight.
+    /// Writes `body`, which is `body_len` bytes long, into the client's memory. If this gateway
+    /// cannot serve the descriptor, nothing is consumed from `body`, so the caller can still send
+    /// it over HTTP. For a DC target, the nodes write directly if possible, with at most
+    /// `window_bytes` in flight.
     pub async fn write_to_client(
         &self,
         owner: &str,

@@ -1,4 +1,4 @@
-//! A transfer that was negotiated with a client, and runs once.
+//! The state of a negotiated transfer, which is set up for a single HTTP request and runs once.
 
 use super::super::memory::{ClientAllocator, MemoryPermit};
 use super::super::users::UserConnection;
@@ -17,8 +17,8 @@ pub(super) struct PendingTransfer {
 /// The resources of a negotiated transfer.
 pub struct NegotiatedTransfer {
     pub(super) params: Prepare,
-    /// The buffer that receives a PUT's data. It is exposed to `queue_pair`, and is declared before
-    /// that field so that it is dropped first.
+    /// The buffer that receives a PUT's data. The client can write to it through `queue_pair`. This
+    /// field must be declared before `queue_pair`, so that it is dropped first.
     pub(super) staging: Option<(ExposedMemory<Buffer>, MemoryPermit)>,
     pub(super) queue_pair: ForeignPair,
     pub(super) allocator: ClientAllocator,
@@ -27,7 +27,7 @@ pub struct NegotiatedTransfer {
     pub(super) permits: SessionPermits,
 }
 
-/// Counts a transfer against the per-user and global limits.
+/// Counts a transfer against the per-user and gateway-wide limits on sessions, until dropped.
 pub(super) struct SessionPermits {
     pub(super) _user_connection: UserConnection,
     pub(super) _permit: OwnedSemaphorePermit,

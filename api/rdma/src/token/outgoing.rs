@@ -190,8 +190,8 @@ impl ClientMemoryWriter<'_> {
 
 impl Drop for ClientMemoryWriter<'_> {
     /// If the request was cancelled, closes the queue pair to stop the outstanding WRITEs. A WRITE
-    /// that was cancelled while it was being posted is not in `pending_writes`, but that
-    /// cancellation has already closed the queue pair.
+    /// that was still being posted is not in `pending_writes`, but cancelling the post has already
+    /// closed the queue pair.
     fn drop(&mut self) {
         if !self.pending_writes.is_empty() {
             self.queue_pair.close();

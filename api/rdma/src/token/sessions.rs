@@ -157,7 +157,7 @@ impl Sessions {
         id
     }
 
-    /// Borrows a connection, if it belongs to this user.
+    /// Returns a connection for one request to use, if it belongs to the user `owner`.
     pub(super) fn borrow_connection(&self, owner: &str, id: SessionId) -> Option<ConnectionGuard> {
         let table = self.table.lock();
         let connection = table
@@ -186,7 +186,7 @@ impl Sessions {
             }
         };
         if let Some(removed_connection) = removed_connection {
-            // This fails any request that is still using the connection.
+            // Closing the queue pair fails any request that is still using the connection.
             removed_connection.queue_pair.close();
         }
     }

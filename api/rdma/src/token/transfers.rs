@@ -1,10 +1,10 @@
-//! Individually negotiated transfers (`hipobj-rc-v2`): each is prepared, then run once or
-//! cancelled.
+//! Negotiated transfers (the `hipobj-rc-v2` protocol): each is prepared, and then either runs once
+//! or is cancelled.
 //!
-//! A PUT's buffer is exposed to the client's queue pair when the transfer is prepared. Access is
-//! revoked when the immediate data of the client's WRITE signals completion. The buffer is exactly
-//! as long as the object, so a WRITE of that length overwrites all of the buffer's previous
-//! contents.
+//! A PUT's buffer is exposed to the client's queue pair when the transfer is prepared. The client
+//! sends the data in an RDMA WRITE with immediate data, and its access is revoked when that
+//! arrives. The buffer need not be zeroed first: it is exactly as long as the object, so a WRITE of
+//! that length overwrites all of its previous contents.
 //!
 //! Invariant: a transfer runs only once, and only for the user who prepared it.
 
@@ -171,7 +171,7 @@ impl NegotiatedTransfer {
     }
 
     /// Writes `body`, which is `body_len` bytes long, into the client's memory. The last WRITE
-    /// carries the cookie.
+    /// carries the transfer's cookie as immediate data.
     pub async fn write_to_client(
         &self,
         body: &mut dyn BodyStream,
@@ -188,7 +188,7 @@ impl NegotiatedTransfer {
         .await
     }
 
-    /// Ends a successful transfer.
+    /// Ends a successful transfer. The queue pair is closed after `LINGER_TIME`.
     pub fn finish(self) {
         let Self {
             queue_pair,

@@ -1,8 +1,9 @@
 //! Buffers request bodies other than object data (XML, JSON). Size limits, transfer rate and
 //! declared digests are checked before the S3 library (`s3s`) reads a body.
 //!
-//! The body is passed to the library as a single frame. The library keeps all frames in memory, and
-//! even a short frame would pin a whole receive buffer.
+//! The body is copied and passed to the library as a single HTTP body frame. The library keeps all
+//! frames in memory, and each original frame, however short, would keep a whole socket receive
+//! buffer allocated.
 //!
 //! The library reports every body failure as an internal error. The real error is therefore stored
 //! in a shared `BodyState`, from which the response is built. `BodyState` also holds the body's
@@ -90,7 +91,8 @@ pub fn is_aws_chunked(headers: &HeaderMap) -> bool {
 }
 
 /// Wraps a body for `s3s`. The body is received in full when first polled. If `is_aws_chunked` is
-/// set, digests are not verified here, because they cover the decoded data.
+/// set, digests are not verified here, because they cover the data without its `aws-chunked`
+/// framing.
 pub fn verified_body<B>(
     body: B,
     limits: BodyLimits,

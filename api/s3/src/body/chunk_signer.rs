@@ -1,4 +1,4 @@
-//! Verifies the chained signatures of signed chunks and their trailers.
+//! Verifies the chained SigV4 signatures of the chunks and trailers of an `aws-chunked` body.
 //!
 //! The `chunked` module handles the framing. A chunk's data is hashed as it streams, and its
 //! signature is checked at the end of the chunk.
@@ -46,7 +46,7 @@ impl ChunkVerifier {
         }
     }
 
-    /// Starts a chunk with the given signature.
+    /// Starts a chunk. `signature` is the one from the chunk's header; `end_chunk` verifies it.
     pub fn start_chunk(&mut self, signature: &str) {
         signature.clone_into(&mut self.claimed_signature);
     }

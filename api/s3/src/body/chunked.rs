@@ -1,9 +1,9 @@
 //! Decodes the `aws-chunked` framing of request bodies, signed or unsigned, with trailers.
 //!
-//! The decoder works on whatever frames the socket yields. It never copies data or waits for a
-//! whole chunk, so its memory use is independent of chunk size. A signed chunk's data is passed on
-//! before its signature is verified at the end of the chunk. The caller must therefore not commit
-//! any data before [`DecodeStep::End`].
+//! The input arrives in HTTP body frames, whose boundaries are unrelated to those of the chunks.
+//! The decoder never copies data or waits for a whole chunk, so its memory use is independent of
+//! chunk size. A signed chunk's data is passed on before its signature is verified at the end of
+//! the chunk. The caller must therefore not commit any data before [`DecodeStep::End`].
 
 use super::chunk_signer::{ChunkVerifier, WrongSignature};
 use bytes::{Buf as _, Bytes};
@@ -34,10 +34,10 @@ impl From<WrongSignature> for FramingError {
 /// What the caller must do next.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DecodeStep {
-    /// Supply another frame, or call `finish` if there is none.
+    /// Supply the next HTTP body frame, or call `finish` if the body has ended.
     NeedInput,
-    /// This many bytes at the front of the frame are data. The caller must split them off and pass
-    /// them to [`Decoder::consume`].
+    /// This many bytes at the front of the frame are object data. The caller must split them off
+    /// and pass them to [`Decoder::consume`].
     Data(usize),
     /// The body is complete and valid.
     End,
@@ -75,7 +75,8 @@ impl Decoder {
         }
     }
 
-    /// Strips framing from the front of `frame`, and returns the next step.
+    /// Strips `aws-chunked` framing from the front of the HTTP body frame `frame`, and returns what
+    /// the caller must do next.
     pub fn step(&mut self, frame: &mut Bytes) -> Result<DecodeStep, FramingError> {
         loop {
             match &mut self.state {
@@ -124,7 +125,8 @@ impl Decoder {
         }
     }
 
-    /// Records `bytes` as data that the caller took from the front of a frame.
+    /// Accounts for data that the caller took from a frame after [`DecodeStep::Data`]. Verifies the
+    /// chunk's signature if `bytes` completes the chunk.
     pub fn consume(&mut self, bytes: &[u8]) -> Result<(), FramingError> {
         let State::Data(remaining_bytes) = &mut self.state else {
             return Err(FramingError::Malformed("data was received outside a chunk"));

@@ -25,10 +25,10 @@ pub struct ExpectedDigests {
     pub md5: Option<[u8; 16]>,
     /// The value of an `x-amz-checksum-*` header.
     pub checksum: Option<Checksum>,
-    /// The algorithm of the checksum announced as a trailer.
+    /// The algorithm of the checksum that `x-amz-trailer` announces.
     pub trailer_kind: Option<ChecksumKind>,
-    /// The algorithm in `x-amz-sdk-checksum-algorithm`. Its checksum is computed and stored even if
-    /// no value is given.
+    /// The algorithm in `x-amz-sdk-checksum-algorithm`. A checksum of this kind is computed and
+    /// stored even if the client supplies no value for it.
     pub sdk_algorithm: Option<ChecksumKind>,
     /// A checksum in a header or trailer that is verified, but not stored with the object.
     pub transient_checksum: Option<TransientChecksum>,
@@ -126,7 +126,8 @@ impl ExpectedDigests {
         if !Query::parse(query).is_some_and(|query| query.has("uploadId")) {
             return Self::from_headers(headers);
         }
-        // In CompleteMultipartUpload, the checksum header covers the object and not this body.
+        // The request is CompleteMultipartUpload, whose checksum header covers the assembled object
+        // and not this body.
         reject_transient_checksums(headers)?;
         Ok(Self {
             md5: parse_content_md5(headers)?,
@@ -134,7 +135,8 @@ impl ExpectedDigests {
         })
     }
 
-    /// Returns the client's checksum algorithm, or `None` if there is none or it is transient.
+    /// Returns the client's checksum algorithm. Returns `None` if there is none, or if it is
+    /// transient (verified but not stored).
     pub fn kind(&self) -> Option<ChecksumKind> {
         self.checksum
             .as_ref()
@@ -153,8 +155,9 @@ impl ExpectedDigests {
     }
 }
 
-/// Rejects transient checksums (verified but not stored) on a request without object data. They can
-/// be verified only while object data is streamed.
+/// Rejects transient checksums (verified but not stored) on a request whose body is not the object
+/// data, such as CopyObject or CompleteMultipartUpload. Such a checksum can be verified only while
+/// object data is received from the client.
 pub fn reject_transient_checksums(headers: &HeaderMap) -> Result<(), Rejection> {
     match checksum_headers(headers).find(|(name, _)| checksum::parse_kind(name).is_none()) {
         Some((name, _)) => Err(invalid_request(format!(

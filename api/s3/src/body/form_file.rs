@@ -1,8 +1,9 @@
-//! Finds the end of the file in a streamed browser form upload.
+//! Finds the end of the file in a streamed browser form upload (`multipart/form-data`).
 //!
-//! More fields may follow the file, so its size is known only when the closing delimiter arrives.
+//! More form fields may follow the file, so its size is known only when the delimiter after it
+//! arrives.
 //!
-//! Invariant: the last byte of the file is withheld until the delimiter arrives, so a reader that
+//! Invariant: the last byte of the file is withheld until that delimiter arrives, so a reader that
 //! has every byte also knows the size.
 
 use bytes::Bytes;
@@ -10,7 +11,7 @@ use bytes::Bytes;
 /// Length of the `--` or CRLF that follows a delimiter.
 const DELIMITER_SUFFIX_BYTES: usize = 2;
 
-/// Separates a file from the rest of the body.
+/// Separates the file of a form upload from the rest of the body.
 pub struct FileScanner {
     /// CRLF, two hyphens and the boundary.
     delimiter: Vec<u8>,

@@ -1,5 +1,5 @@
-//! Tracks idle clients, so that the longest-idle client can be evicted when new clients are waiting
-//! for a connection slot.
+//! Tracks idle clients, so that the longest-idle client can be evicted when the connection limit is
+//! reached and new clients are waiting.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -8,8 +8,8 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-/// Sort key of an idle connection: the time from which it counts as idle (possibly in the future),
-/// and a unique sequence number.
+/// Sort key of an idle connection: the time from which it counts as idle and can be evicted
+/// (possibly in the future), and a unique sequence number.
 pub type IdleKey = (Instant, u64);
 
 /// Connections ordered by how long they have been idle.
@@ -33,8 +33,8 @@ impl IdleConnections {
         self.connections.remove(&key);
     }
 
-    /// Removes and returns the connection that has been idle longest. Returns `None` if no
-    /// connection counts as idle yet.
+    /// Removes the connection that has been idle longest, and returns its eviction signal. Returns
+    /// `None` if no connection counts as idle yet.
     pub fn pop_longest_idle(&mut self) -> Option<Arc<Notify>> {
         let longest_idle = self.connections.first_entry()?;
         (longest_idle.key().0 <= Instant::now()).then(|| longest_idle.remove())
@@ -61,8 +61,8 @@ impl IdleSenders {
         }
     }
 
-    /// Resolves when this client is evicted to free its connection slot for another client.
-    /// Eviction is possible only after the grace period, which starts with this call.
+    /// Resolves when the calling client is evicted to make room for another connection. Eviction is
+    /// possible only after the grace period, which starts with this call.
     pub async fn wait_for_eviction(&self) {
         sleep(self.grace_period).await;
         let eviction_signal = Arc::<Notify>::default();
@@ -74,13 +74,13 @@ impl IdleSenders {
         eviction_signal.notified().await;
     }
 
-    /// Removes and returns the sender that has been idle longest.
+    /// Removes the client that has been stalled longest, and returns its eviction signal.
     pub fn pop_longest_idle(&self) -> Option<Arc<Notify>> {
         self.connections.lock().pop_longest_idle()
     }
 }
 
-/// Removes a sender from the idle list when dropped.
+/// Removes a client from `IdleSenders` when dropped.
 struct IdleGuard<'a> {
     senders: &'a IdleSenders,
     key: IdleKey,

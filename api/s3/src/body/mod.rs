@@ -1,6 +1,6 @@
-//! Request bodies. Object data is read from the socket directly into the pipeline's buffers
-//! (`payload`). Bodies that the S3 library parses itself (XML and forms) are buffered completely
-//! first ([`buffered`]).
+//! Request bodies. Object data is streamed from the socket into the pipeline's buffers (`payload`).
+//! Other bodies (XML and JSON), which the S3 library parses, are buffered completely first
+//! ([`buffered`]).
 
 pub mod buffered;
 pub(crate) mod chunk_signer;

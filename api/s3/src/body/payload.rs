@@ -22,13 +22,13 @@ use tenfour_ops::transfer::{BodySummary, ComputedDigests, Source, SourceError};
 use tenfour_ops::transient::TransientVerifier;
 use tenfour_types::{Checksum, ChecksumKind};
 
-/// Describes a body of object data.
+/// The size, framing and hash of a body of object data, as declared in the request's headers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PayloadInfo {
     /// Size of the object data, without framing.
     pub size: u64,
     pub framing: Framing,
-    /// SHA-256 of the data, if the signature covers it.
+    /// The declared SHA-256 of the data, if the request's signature covers the payload.
     pub sha256: Option<[u8; 32]>,
 }
 
@@ -50,7 +50,7 @@ pub enum Framing {
 pub struct RawBody {
     body: Arc<Mutex<Option<Incoming>>>,
     payload: PayloadInfo,
-    /// Seed of the chunk signature chain.
+    /// The signature of the request's headers, which starts the chain of chunk signatures.
     seed: Option<SeedSignature>,
     progress: BodyProgress,
 }
@@ -85,8 +85,9 @@ impl RawBody {
         matches!(self.payload.framing, Framing::SignedChunks { .. })
     }
 
-    /// Opens the body as a source. `stored_kinds` are checksums to compute in addition to the one
-    /// that the client supplies.
+    /// Opens the body as a [`Source`]. `stored_kinds` are the checksum algorithms to compute and
+    /// store in addition to the client's. Returns `None` if the body was already taken, or if its
+    /// chunks are signed but there is no seed signature.
     pub fn open(
         &self,
         expected_digests: ExpectedDigests,
@@ -120,7 +121,8 @@ impl RawBody {
 
 /// The body of a browser form, starting at the first byte of its file.
 pub struct FormFile {
-    /// File data that `scanner` has already returned.
+    /// The start of the file, which was read together with the preceding form fields and has
+    /// already passed through `scanner`.
     pub initial_data: Bytes,
     /// Finds the end of the file.
     pub scanner: FileScanner,
@@ -217,8 +219,8 @@ where
         }
     }
 
-    /// Waits for data, and returns the number of data bytes at the front of `frame`. Returns 0 only
-    /// at the end of the body.
+    /// Waits for input, and returns the number of object data bytes at the front of `frame`.
+    /// Returns 0 only at the end of the body.
     async fn wait_for_data(&mut self) -> Result<usize, SourceError> {
         loop {
             let available_bytes = match &mut self.decoder {

@@ -1,5 +1,5 @@
-//! Tracks whether a request body was read to the end, and whether its client is idle while other
-//! clients wait for a connection slot.
+//! Tracks whether a request body was read to the end. Also lets a client that stalls mid-body be
+//! evicted when other clients are waiting for a connection.
 
 use super::idle::IdleSenders;
 use std::sync::Arc;

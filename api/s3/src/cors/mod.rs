@@ -29,14 +29,15 @@ const VARY_VALUE: HeaderValue = HeaderValue::from_static(
     "Origin, Access-Control-Request-Headers, Access-Control-Request-Method",
 );
 
-/// Methods that a preflight may request.
+/// Methods that a preflight may request, and that a CORS rule may allow.
 const ALLOWED_METHODS: [&str; 5] = ["GET", "HEAD", "PUT", "POST", "DELETE"];
 
 /// Maximum number of headers that a preflight may list. This bounds the work of an
 /// unauthenticated request, since each header is compared with all of a bucket's rules.
 const PREFLIGHT_HEADERS_MAX: usize = 100;
 
-/// A preflight refreshes the cached CORS rules if they are older than this.
+/// A preflight refreshes the gateway's cached configuration, which holds the CORS rules, if no
+/// preflight has done so for this long.
 const RULES_MAX_AGE: Duration = Duration::from_secs(1);
 
 /// Applies buckets' CORS rules.
@@ -122,15 +123,15 @@ impl Cors {
                 *self.last_refresh_at.lock() = Some(started_at);
                 build_response(self.rules_for_bucket(&bucket))
             }
-            // Fall back to the cached rules. This is safe, because the request that follows the
-            // preflight is still authorized as usual.
+            // The refresh failed, so use the cached rules if they allow the request. This is safe,
+            // because the request that follows the preflight is still authorized as usual.
             Err(error) => cached_response.map_err(|_| error.into()),
         }
     }
 
     /// Captures the request fields that `add_headers` needs. Returns `None` if the request names no
-    /// bucket. As a fast path, also returns `None` if the request has no `Origin` and no bucket has
-    /// any settings.
+    /// bucket. As a fast path, also returns `None` if the request has no `Origin` and no bucket in
+    /// the cluster has any settings, and therefore no CORS rules.
     pub fn capture_request(&self, parts: &Parts) -> Option<CorsRequest> {
         if self.backend.config().settings.is_empty() && !parts.headers.contains_key(ORIGIN) {
             return None;

@@ -54,9 +54,9 @@ impl AccessCheck {
         }
         match self.authorize(access_request.clone(), target).await {
             Ok(access_request) => Ok(access_request),
-            // `authorize` refreshes the configuration only for signed requests. Anonymous clients
-            // can cause any number of denials, so their refreshes go through the rate-limited
-            // refresher.
+            // On a denial, `authorize` itself refreshes the configuration, but only for signed
+            // requests. Anonymous clients can cause any number of denials, so refresh for them
+            // here, through the rate-limited refresher.
             Err(_) => {
                 self.config_refresher.refresh().await?;
                 self.authorize(access_request, target).await
@@ -90,8 +90,8 @@ impl S3Access for AccessCheck {
     async fn check(&self, context: &mut S3AccessContext<'_>) -> S3Result<()> {
         let requester = resolve_requester(context);
         self.key_usage.record(&requester, "s3");
-        // Use the headers as the client sent them. Normalization hides from the library some
-        // headers that are stored with the object.
+        // Authorize with all the headers that the client sent. Normalization removes some headers
+        // from the request that s3s sees, although they are stored with the object.
         let original_headers = normalize::cloned_canonical_headers(context.extensions_mut());
         let operation = context.s3_op().name();
         reject_unsupported(context.headers()).map_err(to_s3_error)?;
@@ -169,8 +169,8 @@ impl S3Access for AccessCheck {
 }
 
 /// Returns the requester, and stores it in the request's extensions. The identity comes from the
-/// signature that the S3 library verified. For a rewritten request, that is the signature of the
-/// original request.
+/// signature that s3s verified. If the request was rewritten without its signature after
+/// verification, the requester is already in the extensions.
 fn resolve_requester(context: &mut S3AccessContext<'_>) -> Requester {
     let signer = context.credentials().map(|credentials| {
         Requester::new(&credentials.access_key, credentials.secret_key.expose())

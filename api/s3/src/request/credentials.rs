@@ -1,8 +1,8 @@
 //! Looks up secret keys for the S3 library's signature check.
 //!
-//! Secrets come from the cached users. An unknown key triggers a refresh from the metadata service,
-//! so that a newly created user works immediately. Refreshes are coalesced, because unauthenticated
-//! clients can send unknown keys.
+//! Secret keys come from the gateway's cached configuration. An unknown access key triggers a
+//! refresh from the metadata service, so that a newly created user works immediately. Refreshes are
+//! coalesced, because unauthenticated clients can send any number of unknown keys.
 //!
 //! For temporary credentials, the secret key is derived from the access key. That secret key grants
 //! nothing without the session token ([`super::session`]).

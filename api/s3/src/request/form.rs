@@ -22,16 +22,16 @@ use tenfour_ops::pace::SlowClientGuard;
 use tenfour_ops::transfer::SourceError;
 use tenfour_rdma::UnauthenticatedPeer;
 
-/// Maximum size of everything before the file.
+/// Maximum size of the part of a form that precedes the file content.
 pub const FIELDS_BYTES_MAX: usize = 256 << 10;
-/// Number of bytes to read before the first attempt to parse the form. A smaller form is therefore
-/// received whole, so that its file can be packed into a stripe with other small objects.
+/// Number of bytes to read before the first attempt to parse the form. A form below this size is
+/// thus received whole, which allows its file to be packed into a stripe with other small objects.
 const READ_AHEAD_BYTES: usize = 64 << 10;
 const FIELDS_MAX: usize = 100;
 /// Maximum boundary length. This is more lenient than RFC 2046, which allows 72 bytes, including
 /// the leading hyphens.
 const BOUNDARY_BYTES_MAX: usize = 256;
-/// Placeholder for the file name in field values.
+/// The variable in field values that is replaced with the uploaded file's name.
 const FILE_NAME_PLACEHOLDER: &str = "${filename}";
 
 /// The fields before the file, by lower-case name. If a field is repeated, the last value wins.
@@ -41,7 +41,7 @@ pub type FormFields = BTreeMap<String, String>;
 pub struct FormUpload {
     /// Form fields, with `${filename}` substituted.
     pub fields: FormFields,
-    /// The rest of the body.
+    /// The file content, which is streamed from the rest of the body.
     pub file: FormFile,
 }
 
@@ -63,7 +63,7 @@ pub fn malformed_form_error() -> Rejection {
     errors::rejection(S3ErrorCode::MalformedPOSTRequest, message)
 }
 
-/// Reads the fields of a form.
+/// Reads a form's body up to the start of its file, and parses the fields.
 pub async fn receive(
     mut body: Incoming,
     progress: &BodyProgress,
@@ -125,7 +125,7 @@ pub fn placeholder_request(mut parts: Parts, upload: FormUpload) -> Request<Body
     Request::from_parts(parts, Body::from(PLACEHOLDER_BODY.to_owned()))
 }
 
-/// The parsed start of a form.
+/// A form parsed up to the start of its file content.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ParsedForm<'a> {
     /// The boundary, including its two leading hyphens.
@@ -240,9 +240,10 @@ impl<'a> DispositionParameters<'a> {
     }
 }
 
-/// Returns a quoted value and the text after its closing quote. A backslash escapes only a quote or
-/// another backslash, as in Go's output. Elsewhere it is literal, because old browsers send
-/// `C:\a\b` unescaped. Current browsers send a quote as `%22`.
+/// Parses `text`, which starts after an opening quote. Returns the unescaped value and the text
+/// after the closing quote. A backslash escapes only a quote or another backslash, as Go clients
+/// use it. Elsewhere it is literal, because old browsers send `C:\a\b` unescaped. Current browsers
+/// send a quote as `%22`.
 fn parse_quoted(text: &str) -> Option<(String, &str)> {
     let (mut value, mut rest) = (String::new(), text.chars());
     loop {
@@ -265,8 +266,8 @@ mod tests {
          name=\"file\"; filename=\"C:\\b\\c d.png\"\r\nContent-Type: image/png\r\nContent-Length: \
          4\r\n\r\n\r\n--\r\n--x--\r\n";
 
-    /// Returns the `key` field of `FORM`, with `file_disposition` as the file's disposition
-    /// parameters.
+    /// Parses `FORM` with the file's `Content-Disposition` parameters replaced by
+    /// `file_disposition`, and returns the `key` field.
     fn parsed_key(file_disposition: &str) -> Option<String> {
         let form = FORM.replace(
             "name=\"file\"; filename=\"C:\\b\\c d.png\"",

@@ -31,8 +31,8 @@ enum Condition {
     ContentLengthRange(u64, u64),
 }
 
-/// Checks the fields of a form for `bucket` against the form's policy, if there is one. Returns the
-/// allowed range of file sizes.
+/// Checks the fields of a form that is posted to `bucket` against the form's policy, if there is
+/// one. Returns the allowed range of file sizes in bytes.
 pub fn enforce(fields: &FormFields, bucket: &str) -> Result<RangeInclusive<u64>, Rejection> {
     let (mut min_bytes, mut max_bytes) = (0, PUT_BYTES_MAX);
     let Some(policy) = fields.get("policy") else {

@@ -1,5 +1,5 @@
-//! Authenticates browser forms. A form either has a SigV4 or SigV2 signature of its policy, or is
-//! anonymous.
+//! Authenticates browser forms. A form is either anonymous, or carries a POST policy that is signed
+//! with SigV4 or SigV2.
 
 use super::auth::conditions::form_signature_conditions;
 use super::form::FormFields;
@@ -125,8 +125,8 @@ fn parse_credential<'a>(
             "The x-amz-date field must be formatted as YYYYMMDDTHHMMSSZ.".to_owned(),
         )
     })?;
-    // The signing key is derived from the date in the credential (`credential_day`), so that date must be
-    // recent too.
+    // The signing key is derived from the date in the credential (`credential_day`), so that date
+    // must be recent too.
     let signing_key_date = dates::parse(&format!("{credential_day}T120000Z"));
     let is_recent = |date: OffsetDateTime, slack| {
         (OffsetDateTime::now_utc() - date).abs() <= FORM_AGE_MAX + slack

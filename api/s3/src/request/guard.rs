@@ -1,6 +1,6 @@
 //! Validates a request before the S3 library sees it, and determines how its body is framed.
 //!
-//! The pinned version of the library verifies signatures, but ignores unsigned headers, accepts
+//! The pinned version of s3s verifies signatures, but does not reject unsigned headers, accepts
 //! SigV2 everywhere, and buffers whole aws-chunked chunks. This module therefore enforces three
 //! rules:
 //!
@@ -28,8 +28,9 @@ use tenfour_ops::requester::RequestContext;
 use tenfour_types::limits::PUT_BYTES_MAX;
 use tenfour_types::rdma_token::headers::CONTROL_PREFIXES;
 
-/// Maximum number of tags in an XML body. This bounds memory, since the library allocates a few
-/// hundred bytes even for an empty element. The longest valid part list has 160,000 tags.
+/// Maximum number of XML start and end tags in a body. This bounds memory, since s3s allocates a
+/// few hundred bytes even for an empty element. The longest valid CompleteMultipartUpload body has
+/// 160,000 tags.
 pub const XML_TAGS_MAX: usize = 200_000;
 /// Maximum size of a browser form: its file, and fields before and after it.
 const FORM_BYTES_MAX: u64 = PUT_BYTES_MAX + 2 * FIELDS_BYTES_MAX as u64;
@@ -66,7 +67,7 @@ const NON_PAYLOAD_SUBRESOURCES: [&str; 10] = [
     "annotation",
 ];
 
-/// A request that may be passed to the library.
+/// A request that passed validation and may be handed to s3s.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AdmittedRequest {
     /// How the request is signed.
@@ -154,8 +155,8 @@ fn reject_s3_control(parts: &Parts) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Whether the request may be unsigned: a read without a body, a PUT of a whole object, or an
-/// object delete.
+/// Whether the request may be unsigned: a read without a body, a PUT of a whole object,
+/// DeleteObject or DeleteObjects.
 fn may_be_anonymous(
     parts: &Parts,
     query: &Query,
@@ -261,7 +262,8 @@ fn parse_payload(
     let (framing, sha256) = parse_framing(headers)?;
     let allows_chunks = match signature {
         SignatureKind::Header(_) => true,
-        // An anonymous request has no signature to bypass, so it may use unsigned chunks.
+        // Unsigned chunks would bypass a payload signature, but an anonymous request has none, so
+        // it may use them.
         SignatureKind::Anonymous => framing == Framing::UnsignedChunks,
         _ => false,
     };

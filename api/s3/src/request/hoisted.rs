@@ -13,8 +13,8 @@ use hyper::{HeaderMap, Method};
 use s3s::S3ErrorCode;
 use tenfour_ops::headers::is_stored;
 
-/// Names, without the `x-amz-` prefix, of the query parameters that are never copied to headers,
-/// because they describe the signature or the body framing.
+/// Names, without the `x-amz-` prefix, of the query parameters that `merge_amz_parameters` does not
+/// copy to headers, because they describe the signature, the body framing or the client.
 const NON_HEADER_PARAMETERS: [&str; 12] = [
     "algorithm",
     "content-sha256",
@@ -30,7 +30,8 @@ const NON_HEADER_PARAMETERS: [&str; 12] = [
     "user-agent",
 ];
 
-/// Copies header parameters from `query` into `headers`, if `signature` covers them.
+/// Copies hoisted headers from `query` into `headers`. Which parameters count as headers depends on
+/// the kind of `signature`.
 pub fn merge_query_headers(
     headers: &mut HeaderMap,
     method: &Method,
@@ -39,8 +40,8 @@ pub fn merge_query_headers(
 ) -> Result<(), Rejection> {
     match signature {
         SignatureKind::Form => Ok(()),
-        // If a header conflicts with the query, the header is kept, and the signature check
-        // verifies its value.
+        // If a header and a query parameter conflict, keep the header: SigV2 then verifies the
+        // signature against the header's value.
         SignatureKind::HeaderV2 | SignatureKind::PresignedV2 => {
             copy_missing_headers(headers, query, has_amz_prefix)
         }

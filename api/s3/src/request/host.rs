@@ -45,7 +45,7 @@ const LIST_OBJECTS_PARAMETERS: [&str; 9] = [
 #[error("invalid domain '{0}' for virtual-hosted buckets: expected a name such as s3.example.com")]
 pub struct DomainError(String);
 
-/// Validates the configured domain.
+/// Validates the configured domain, and returns it without surrounding whitespace.
 pub fn validate_domain(text: &str) -> Result<String, DomainError> {
     let domain = text.trim();
     SingleDomain::new(domain.trim_end_matches('.')).map_err(|_| DomainError(text.to_owned()))?;
@@ -118,7 +118,7 @@ pub fn bucket_and_path<'a>(
     Some((BucketName::new(&percent_decode(bucket, false)?).ok()?, key))
 }
 
-/// Resolves virtual-hosted buckets under this domain for s3s. Any other host uses path-style
+/// Tells s3s which bucket a host under the contained domain names. Any other host uses path-style
 /// addressing.
 pub struct VirtualHostDomain(pub String);
 
@@ -138,8 +138,9 @@ fn may_have_bucket_prefix(host: &str) -> bool {
 }
 
 /// Rejects a request that parses as ListBuckets, but was meant as an object listing. This happens,
-/// for example, when the host names a bucket that does not exist. A mirroring client would mistake
-/// the ListBuckets response for an empty bucket, and delete its own copies.
+/// for example, when a host outside the domain starts with the name of a bucket that does not
+/// exist. A sync client would mistake the ListBuckets response for an empty bucket, and delete its
+/// own copies of the objects.
 pub fn check_list_buckets(
     operation: &str,
     headers: &HeaderMap,
@@ -213,7 +214,7 @@ impl HostBucket {
         })
     }
 
-    /// Builds the error for a request to this host.
+    /// Builds the error for a misaddressed request to `host`.
     fn to_error(&self, host: &str) -> Rejection {
         let Self {
             bucket,
@@ -237,7 +238,8 @@ impl HostBucket {
 pub struct MisaddressedRequestHandler {
     bucket_resolver: BucketResolver,
     config_refresher: ConfigRefresher,
-    /// The service that verifies and rejects these requests.
+    /// A separate s3s service that verifies a misaddressed request's signature and then rejects the
+    /// request.
     pub service: S3Service,
 }
 
@@ -262,8 +264,9 @@ impl MisaddressedRequestHandler {
         }
     }
 
-    /// Returns the rules for parsing a misaddressed request, or `None` if the request is not
-    /// misaddressed.
+    /// If the request is misaddressed, returns `rules` with `domain` set to the rest of its host
+    /// after the bucket name, so that the request is parsed as the client intended. Otherwise
+    /// returns `None`.
     pub async fn rules_if_misaddressed(
         &self,
         parts: &Parts,
@@ -278,9 +281,9 @@ impl MisaddressedRequestHandler {
         if is_in_domain || !may_have_bucket_prefix(host) {
             return Ok(None);
         }
-        // The host may name a new bucket that is not cached yet, so always refresh the
-        // configuration for a bucket-level request. For other requests, refresh it only if the host
-        // matches a cached bucket.
+        // Refresh the configuration before rejecting a request, in case its cached bucket was
+        // deleted. Also refresh if path-style parsing would list, create or delete buckets, in case
+        // the host names a new bucket that is not cached yet.
         if self.bucket_resolver.resolve(host).is_none() && !is_bucket_level_request(parts) {
             return Ok(None);
         }
@@ -296,10 +299,10 @@ impl MisaddressedRequestHandler {
     }
 }
 
-/// Returns whether the request, read as path-style, deletes exactly this bucket. Such a request is
-/// let through, so that an operator can delete a bucket whose name makes the host unusable. If the
-/// client meant to delete an object of that name instead, no data is lost: DeleteBucket fails
-/// unless the bucket is empty.
+/// Returns whether the request, read as path-style, deletes `bucket`. Such a request is let
+/// through, so that an operator can delete a bucket whose name causes all requests to the host to
+/// be rejected. If the client meant to delete an object of that name instead, no data is lost:
+/// DeleteBucket fails unless the bucket is empty.
 fn is_delete_bucket(parts: &Parts, bucket: &BucketName) -> bool {
     let path = parts.uri.path().strip_prefix('/').unwrap_or_default();
     parts.method == Method::DELETE && path.strip_suffix('/').unwrap_or(path) == bucket.as_str()
@@ -342,8 +345,9 @@ impl S3Route for BucketResolver {
         true
     }
 
-    /// Accepts any signed request. The gateway verifies POST forms itself, so s3s has no
-    /// credentials for them, and the requester comes from the extensions.
+    /// Lets any signed request through to `call`, which rejects it. The gateway verifies browser
+    /// forms itself, so s3s has no credentials for them, and their requester comes from the
+    /// extensions.
     async fn check_access(&self, request: &mut S3Request<Body>) -> S3Result<()> {
         let has_signed_form = request
             .extensions
@@ -360,7 +364,7 @@ impl S3Route for BucketResolver {
 
     async fn call(&self, request: S3Request<Body>) -> S3Result<S3Response<Body>> {
         let host = host_header(&request.headers);
-        // The bucket may have been deleted in the meantime.
+        // The bucket may have been deleted since the request was found to be misaddressed.
         let no_such_bucket_error = || {
             errors::rejection(
                 S3ErrorCode::NoSuchBucket,

@@ -1,8 +1,8 @@
 //! Verifies the session token of temporary credentials.
 //!
-//! The decoded session is stored in the request's extensions. The signature is verified later, and
-//! [`Requester::with_session`](tenfour_ops::requester::Requester::with_session) accepts the session
-//! only if it belongs to the signer.
+//! The decoded session is stored in the request's extensions. The request's signature is verified
+//! later, and [`Requester::with_session`](tenfour_ops::requester::Requester::with_session) then
+//! accepts the session only if it belongs to the access key that signed the request.
 
 use super::signature::claimed_access_key;
 use crate::errors::{self, Rejection};
@@ -31,8 +31,8 @@ pub fn attach_session(parts: &mut Parts, backend: &dyn Backend) -> Result<(), Re
         .headers
         .get(&TOKEN_HEADER)
         .map(|value| value.to_str().unwrap_or_default().to_owned());
-    // SigV2 signs the token parameter as if it were a header, and s3s looks for it among the
-    // headers. It is therefore copied into a header below.
+    // In a SigV2 presigned URL, the token is a query parameter but is signed as if it were a
+    // header, and s3s looks for it among the headers. It is therefore copied into a header below.
     let v2_token = query.get(TOKEN_HEADER.as_str()).map(str::to_owned);
     let candidate_tokens = [
         header_token,

@@ -1,8 +1,8 @@
 //! Checks how a request is signed. A request may have at most one signature, which must be of an
 //! allowed kind and must cover every header that affects the request.
 //!
-//! s3s verifies the signatures themselves. This module rejects the cases that s3s would let
-//! through.
+//! s3s does the cryptographic verification. This module rejects the unacceptable requests that s3s
+//! would let through.
 
 use super::normalize::dates;
 use crate::errors::{self, Rejection};
@@ -38,7 +38,7 @@ const PRESIGNED_V4_PARAMETERS: [&str; 3] =
     ["X-Amz-Signature", "X-Amz-Algorithm", "X-Amz-Credential"];
 const PRESIGNED_V2_PARAMETERS: [&str; 2] = ["Signature", "AWSAccessKeyId"];
 
-/// Where SigV2 signatures are accepted.
+/// Which kinds of request may be signed with SigV2.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum SigV2 {
     /// SigV2 is rejected.
@@ -56,7 +56,7 @@ pub enum SigV2 {
 pub struct RequestRules {
     /// The region that signatures must name.
     pub region: String,
-    /// Where SigV2 signatures are accepted.
+    /// Which kinds of request may be signed with SigV2.
     pub sigv2: SigV2,
     /// The domain for virtual-hosted-style buckets.
     pub domain: Option<String>,
@@ -75,7 +75,7 @@ pub enum SignatureKind {
     PresignedV2,
     /// `Authorization: AWS …`.
     HeaderV2,
-    /// A signed policy in a POST form.
+    /// A browser POST form. Its signature, if it has one, is in its fields.
     Form,
     /// The request is unsigned, so it can access only public resources.
     Anonymous,
@@ -204,8 +204,8 @@ pub fn signature_kind(
     }
 }
 
-/// Checks whether a SigV2 request is acceptable. `required_setting` is the value of the `sigv2`
-/// option that would enable this kind of signature.
+/// Checks whether a SigV2 request is acceptable. `required_setting`, used in the error message, is
+/// the value of the `sigv2` option that would enable this kind of signature.
 fn check_sigv2(
     parts: &Parts,
     query: &Query,
@@ -327,8 +327,8 @@ fn check_clock_skew(headers: &HeaderMap, now: OffsetDateTime) -> Result<(), Reje
     Ok(())
 }
 
-/// Copies `Date` to `x-amz-date`, where s3s expects it. This is safe because SigV4 signs the date,
-/// whichever header carries it.
+/// If a SigV4 request has no `x-amz-date`, copies `Date` there, because s3s looks only there. This
+/// is safe because SigV4 signs the date, whichever header carries it.
 pub fn copy_date_header(headers: &mut HeaderMap, signature: &SignatureKind) {
     if !matches!(signature, SignatureKind::Header(_)) || headers.contains_key(AMZ_DATE_HEADER) {
         return;
@@ -403,8 +403,9 @@ fn check_scope(
     }
 }
 
-/// Checks that `host` and every `x-amz-*` header are signed. `x-amz-content-sha256` is exempt:
-/// either the signature covers its value implicitly, or the header only adds a check on the body.
+/// Checks that `host`, `x-rdma-info` and every `x-amz-*` header are signed. `x-amz-content-sha256`
+/// is exempt: either the signature covers it as the payload hash, or it only adds a check on the
+/// body. For a form, `signed_headers` is empty, and `host` need not be signed.
 fn check_required_headers_signed(
     headers: &HeaderMap,
     signed_headers: &[String],
@@ -470,7 +471,7 @@ fn is_form(parts: &Parts, query: &Query) -> Result<bool, Rejection> {
     if parts.method != Method::POST || !media_type.starts_with("multipart/") {
         return Ok(false);
     }
-    // s3s ignores everything after a plus sign.
+    // s3s ignores a media type's `+suffix`, so it would take `multipart/form-data+xml` for a form.
     let looks_like_form = media_type.split('+').next() == Some("multipart/form-data");
     if query.has("uploads") && !looks_like_form {
         return Ok(false);

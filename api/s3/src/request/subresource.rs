@@ -58,14 +58,15 @@ const SUBRESOURCES: [&str; 42] = [
 /// `tagging`, and other vendors' append and symlink operations.
 const DANGEROUS_PARAMETERS: [&str; 4] = ["tag", "tags", "append", "symlink"];
 
-/// Rejects a request that s3s routed to `operation` although its query names a different
-/// subresource.
+/// Rejects a request that s3s routed to the plain object or bucket `operation`, although its query
+/// names a subresource or looks like a misspelling of one.
 pub fn reject_unknown_subresource(
     operation: &str,
     query: Option<&str>,
 ) -> Result<(), errors::Rejection> {
-    // `narrowing_parameters` restrict a write to one part, upload or version. If one of them were
-    // misspelled and ignored, the write would affect the whole object. Reads have `None`.
+    // Parameters that restrict a write to one part, upload or version. If one of them were
+    // misspelled and ignored, the write would affect the whole object. `None` means that the
+    // operation is a read.
     let narrowing_parameters: Option<&[&str]> = match operation {
         "GetObject" | "HeadObject" | "ListObjects" | "ListParts" => None,
         "PutObject" | "CopyObject" => Some(&["partNumber", "uploadId"]),
@@ -103,8 +104,8 @@ pub fn reject_unknown_subresource(
     }
 }
 
-/// Whether `name` is an `x-rdma-*` parameter. An RDMA descriptor sent this way would be silently
-/// ignored, because only `x-amz-*` query parameters are treated as headers.
+/// Whether `name` is an `x-rdma-*` parameter. These are rejected because an RDMA descriptor in the
+/// query would be silently ignored: only `x-amz-*` query parameters are treated as headers.
 fn is_rdma_parameter(name: &str) -> bool {
     name.get(..7)
         .is_some_and(|prefix| prefix.eq_ignore_ascii_case("x-rdma-"))

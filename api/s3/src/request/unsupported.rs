@@ -1,8 +1,8 @@
 //! Rejects headers and XML elements that request an unsupported feature.
 //!
-//! s3s ignores unknown headers and elements, so without these tables such a request would succeed
-//! without the requested protection. `gateway/tests/s3_model.py` checks the tables against
-//! botocore's model of S3.
+//! s3s ignores unknown headers and elements, so without the tables in this module, such a request
+//! would succeed without the feature that it asked for. `gateway/tests/s3_model.py` checks the
+//! tables against botocore's model of S3.
 
 use crate::errors::{Rejection, not_implemented};
 use hyper::header::{IF_NONE_MATCH, IF_UNMODIFIED_SINCE};
@@ -12,8 +12,9 @@ use tenfour_ops::encryption::request_headers::{
     BUCKET_KEY_HEADER, CONTEXT_HEADER, KEY_ID_HEADER, OBJECT_KEY_HEADERS,
 };
 
-/// An unsupported feature, as (header or element name, no-op value, description). The no-op value,
-/// if any, is accepted. The description appears in the error message.
+/// An unsupported feature, as (header or element name, value that turns the feature off,
+/// description for the error message). Only the value that turns the feature off, if there is one,
+/// is accepted.
 type UnsupportedFeature = (&'static str, Option<&'static str>, &'static str);
 
 const EVENT_HOLD_FEATURE: &str = "An Object Lock event hold";

@@ -15,8 +15,8 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tracing::warn;
 
-/// A copy that finishes within this time gets its real status code. The value is longer than a
-/// copy's maximum queueing time, and shorter than client timeouts.
+/// A copy that finishes within this time gets its real status code. The value is longer than a copy
+/// may wait in a queue before it is rejected, and shorter than client timeouts.
 pub const EARLY_RESPONSE_DELAY: Duration = Duration::from_secs(20);
 /// Interval between keep-alive spaces.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -80,7 +80,7 @@ mod tests {
     use tenfour_ops::OpError;
     use tokio::sync::{Mutex, oneshot};
 
-    /// A mock whose copy completes when the test sends its outcome.
+    /// A mock S3 service whose CopyObject completes when the test sends its outcome.
     struct SlowCopy(Mutex<oneshot::Receiver<S3Result<()>>>);
 
     #[async_trait::async_trait]

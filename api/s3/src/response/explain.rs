@@ -51,7 +51,7 @@ impl<'a> RequestSummary<'a> {
     fn fields(&self, code: &str) -> Vec<(&'static str, Option<String>)> {
         let headers: HeaderMap = self.host.iter().map(|host| (HOST, host.clone())).collect();
         // For a copy request, a NoSuch* error may refer to the source object, whereas the path
-        // names the destination. Omit the bucket and key in that case.
+        // names the destination. Omit the bucket and key from such an error.
         let may_concern_copy_source =
             self.is_copy && matches!(code, "NoSuchBucket" | "NoSuchKey" | "NoSuchVersion");
         let (bucket, key) = host::bucket_and_path(&headers, &self.uri, self.domain)
@@ -99,9 +99,9 @@ pub fn add_error_details(response: &mut HttpResponse, request: &RequestSummary<'
     let default_message = DEFAULT_MESSAGES
         .iter()
         .find(|(error_code, _)| *error_code == code && !body_without_end_tag.contains("<Message>"));
-    // Clients use `Region` to sign the request again for the right region. AWS's CRT client starts
-    // every read with a range request, which fails for an empty object. That client then reads
-    // `ActualObjectSize`.
+    // Clients use `Region` to sign the request again for the right region. AWS's CRT client needs
+    // `ActualObjectSize`: it starts every read with a range request, which fails for an empty
+    // object, and takes the size from that error.
     let object_size =
         header(CONTENT_RANGE.as_str()).and_then(|range| range.strip_prefix("bytes */"));
     let extra_fields = [

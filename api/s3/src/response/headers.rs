@@ -16,8 +16,9 @@ use tenfour_types::{Attributes, Manifest, VersionId};
 /// Content type of an object that was stored without one.
 const DEFAULT_CONTENT_TYPE: &str = "binary/octet-stream";
 
-/// Reports the request's protocol and the transports that carried its shards: `http`,
-/// `http; fabric=shm,tcp`, or `http+verbs` if the body was transferred by RDMA.
+/// Reports the request's protocol and the transports that carried its shards between the gateway
+/// and the storage nodes (`fabric`). Examples: `http`, `http; fabric=shm,tcp`, or `http+verbs` if
+/// the body travelled between the client and the gateway by RDMA.
 pub const TRANSPORT_HEADER: HeaderName = HeaderName::from_static("x-tenfour-transport");
 
 /// Returns the transport header for an HTTP request. The map is empty if no shards were
@@ -30,8 +31,8 @@ pub fn transport_headers(transports: Transports) -> HeaderMap {
     headers
 }
 
-/// Returns the header value for a body that was not transferred over HTTP, such as `http+verbs` or
-/// `http+verbs; fabric=shm`.
+/// Returns the value of [`TRANSPORT_HEADER`] for a body that bypassed HTTP, such as `http+verbs` or
+/// `http+verbs; fabric=shm`. `front_end` is the part before the semicolon.
 pub fn transport_value_for_front_end(
     front_end: &'static str,
     transports: Transports,
@@ -47,7 +48,8 @@ pub fn transport_value(transports: Transports) -> Option<HeaderValue> {
     HeaderValue::from_str(&text).ok()
 }
 
-/// Requests status 206 for the response to a ranged HEAD. s3s has no way to set that status.
+/// Response extension that makes `postprocess` set status 206 for a ranged HEAD, which s3s has no
+/// way to do.
 #[derive(Clone, Copy)]
 pub struct PartialContent;
 
@@ -57,7 +59,7 @@ pub struct ObjectResponse<'a> {
     pub attributes: &'a Attributes,
     /// The version id, in a versioned bucket.
     pub version_id: Option<VersionId>,
-    /// The number of parts, if requested.
+    /// The number of parts, if the request asked for a part by number.
     pub part_count: Option<u32>,
     /// The returned byte range, as (start, exclusive end). `None` for the whole object.
     pub range: Option<(u64, u64)>,

@@ -8,7 +8,7 @@ use s3s::dto::PostResponse;
 use s3s::xml::{Serialize as _, Serializer};
 use s3s::{Body, HttpResponse};
 
-/// An object stored by a POST form.
+/// Response extension that describes the object stored by a POST form.
 #[derive(Debug, Clone)]
 pub struct PostedObject {
     /// The URL that the form was sent to.

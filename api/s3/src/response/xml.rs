@@ -1,10 +1,10 @@
 //! Post-processes response XML so that clients parse it correctly.
 //!
-//! s3s escapes only markup. It escapes neither the characters that XML 1.0 excludes nor those that
-//! parsers alter (a carriage return becomes a line feed). Like S3, this module writes such
-//! characters as character references. XML 1.1 and lenient parsers accept the references; strict
-//! parsers reject the document rather than read a different key. With `encoding-type=url`, such
-//! characters do not occur.
+//! s3s escapes only markup characters such as `<` and `&`. It escapes neither the characters that
+//! XML 1.0 excludes nor those that parsers alter (a carriage return becomes a line feed). Like S3,
+//! this module writes such characters as numeric character references. XML 1.1 and lenient parsers
+//! accept the references; strict parsers reject the document, which is better than reading a wrong
+//! key. With `encoding-type=url`, such characters do not occur.
 
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
@@ -42,7 +42,8 @@ fn is_plain_ascii(xml: &[u8]) -> bool {
     })
 }
 
-/// Replaces the characters that parsers would alter or reject with character references.
+/// Writes the characters that parsers would alter or reject as numeric character references, such
+/// as `&#xD;`.
 pub fn escape_references(xml: Bytes) -> Bytes {
     if is_plain_ascii(&xml) {
         return xml;
@@ -64,8 +65,8 @@ pub fn escape_references(xml: Bytes) -> Bytes {
     escaped_text.into()
 }
 
-/// Post-processes an XML response from s3s. An object's data is never changed, even if it is XML,
-/// because its body is streamed.
+/// Post-processes an XML response from s3s. Streamed bodies, other than early responses, are
+/// skipped, so a stored object is never changed even if its content type is XML.
 pub fn postprocess_xml(response: &mut HttpResponse) {
     if response
         .headers()
@@ -101,7 +102,8 @@ pub fn postprocess_xml(response: &mut HttpResponse) {
     }
 }
 
-/// An element that s3s does not know, to be added to a response.
+/// Response extension with an XML element that s3s does not know, to be inserted into the response
+/// body.
 #[derive(Clone)]
 pub struct InsertedElement {
     /// The element is inserted before this tag.
@@ -123,9 +125,9 @@ fn unquote_etag(xml: Bytes) -> Bytes {
         .into()
 }
 
-/// The order of a version listing: for each entry, whether it is a delete marker. s3s writes all
-/// markers first, whereas S3 interleaves markers and versions. Clients rely on S3's order to find
-/// the version at a given time.
+/// Response extension with the correct order of a version listing: for each entry, whether it is a
+/// delete marker. s3s writes all markers first, whereas S3 interleaves markers and versions.
+/// Clients rely on S3's order to find the version at a given time.
 #[derive(Clone)]
 pub struct VersionOrder(pub Arc<[bool]>);
 
@@ -183,7 +185,7 @@ fn element_ranges(text: &str, name: &str) -> Vec<Range<usize>> {
 /// The XML declaration that s3s writes.
 pub const XML_DECLARATION: &[u8] = b"<?xml version=\"1.0\" encoding=\"UTF-8\"?>";
 
-/// Marks a response whose body starts before the outcome is known.
+/// Marks a response that starts with status 200 before the operation's outcome is known.
 #[derive(Clone, Copy)]
 pub struct EarlyResponse;
 

@@ -40,12 +40,13 @@ use tracing::{debug, warn};
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum size of the socket read buffer, which also limits the size of a request's headers.
 const READ_BUFFER_BYTES_MAX: usize = 64 << 10;
-/// Maximum number of request headers. This is enough for an object whose metadata allowance is used
-/// up entirely by headers with three-letter names. hyper reserves space for this many headers on
-/// every parse.
+/// Maximum number of request headers. This is enough for user metadata of the maximum total size,
+/// split into headers with three-letter names. It is no higher because hyper reserves space for
+/// this many headers on every parse.
 const HEADERS_MAX: usize = 512;
-/// Once a new connection has waited this long for a permit, the server signals a shortage. During a
-/// shortage, clients that have stopped reading their responses are disconnected.
+/// Once a new connection has waited this long for a permit from the connection limiter, the server
+/// signals a shortage of connections. During a shortage, clients that have stopped reading their
+/// responses are disconnected.
 const SHORTAGE_THRESHOLD: Duration = Duration::from_secs(2);
 /// Used instead of `SHORTAGE_THRESHOLD` if the previous connection caused a shortage, because new
 /// connections often come in bursts.
@@ -110,13 +111,14 @@ impl Server {
         })
     }
 
-    /// Returns the service that transfers bodies by RDMA. The handle stays valid while the server
-    /// runs.
+    /// Returns the service that transfers bodies by RDMA for requests with an RDMA token. The
+    /// handle stays valid while the server runs.
     pub fn token_service(&self) -> Arc<TokenService> {
         self.handler.token_service().clone()
     }
 
-    /// Returns the signal that is active while a new connection has waited too long for a permit.
+    /// Returns the shortage signal, which is active while a new connection has waited too long at
+    /// the connection limit.
     pub fn shortage(&self) -> Shortage {
         self.shortage.clone()
     }
@@ -305,13 +307,15 @@ async fn serve(
             () = permit.evicted() => {}
         }
     }
-    // Release the permit before lingering any longer, so that a waiting connection is not delayed.
+    // Release the permit before the rest of the linger period, so that a waiting connection is not
+    // delayed.
     drop(permit);
     linger_future.await;
 }
 
-/// Finishes the request in progress, and sends its whole response. This awaits the connection
-/// future, because `poll_without_shutdown` would drop the unwritten part of the last response.
+/// Finishes the request in progress, and sends its whole response. Awaits the connection itself
+/// instead of calling `poll_without_shutdown`, which would drop the unwritten part of the last
+/// response.
 async fn finish_gracefully<S>(
     connection: &mut http1::Connection<TokioIo<Socket>, S>,
 ) -> hyper::Result<()>

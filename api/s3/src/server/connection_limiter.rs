@@ -38,7 +38,7 @@ pub struct ConnectionLimiter {
 pub struct ConnectionPermit {
     limiter: Arc<ConnectionLimiter>,
     eviction_signal: Arc<Notify>,
-    /// The connection's key in the idle set, while it is idle.
+    /// The connection's key in `idle_connections`, while it is idle.
     idle_key: Mutex<Option<IdleKey>>,
     _permit: OwnedSemaphorePermit,
 }
@@ -237,8 +237,8 @@ mod tests {
         );
         assert!(poll!(pin!(limiter.acquire())).is_pending());
         assert!(is_evicted(&third_permit).await && !is_evicted(&second_permit).await);
-        // The evicted connection keeps its permit, as it would if it had just received a request.
-        // The limiter therefore evicts the next idle connection.
+        // The evicted connection does not close and keeps its permit, as if it had just received a
+        // request. The limiter therefore evicts the next idle connection.
         assert!(poll!(pin!(limiter.acquire())).is_pending());
         assert!(is_evicted(&second_permit).await);
         assert!(poll!(pin!(limiter.acquire())).is_pending());

@@ -73,7 +73,7 @@ pub struct Handler {
     service: S3Service,
     /// Serves S3-over-RDMA control requests.
     control_service: S3Service,
-    /// Serves `POST ?bundle`.
+    /// Serves `POST ?bundle`, which reads many objects in one request.
     bundle_service: S3Service,
     /// Verifies a request's signature without running the operation.
     verify_service: S3Service,
@@ -171,8 +171,8 @@ impl Handler {
         &self.token_service
     }
 
-    /// Stores bucket access logs every `interval` until `shutdown` resolves, and then flushes the
-    /// remaining entries.
+    /// Writes buffered access logs to their target buckets every `interval` until `shutdown`
+    /// resolves, and then flushes the remaining entries.
     pub async fn deliver_bucket_logs(
         &self,
         interval: Duration,
@@ -257,15 +257,16 @@ impl Handler {
             && host::bucket_and_path(&parts.headers, &parts.uri, self.rules.domain.as_deref())
                 .is_some();
         let cors_request = self.cors.capture_request(&parts);
-        // Close the connection if the client expected "100 Continue" for an empty body. No "100
-        // Continue" is sent in that case. botocore mistakes the final response for the "100
-        // Continue", and would then misread the next response on the connection.
+        // Close the connection if the client expected "100 Continue" for an empty body, for which
+        // hyper sends none. botocore mistakes the final response for the "100 Continue", and would
+        // then misread the next response on the connection.
         let was_continue_skipped = body.is_end_stream() && parts.headers.contains_key(EXPECT);
         if body.is_end_stream() {
             progress.mark_drained();
         }
         let is_audit_log_unavailable = !self.logs.audit.accepts_requests();
-        // Box the rare paths, so that they do not enlarge every request's future.
+        // The rare paths, here and in the functions called below, are boxed so that they do not
+        // enlarge every request's future.
         let mut response = if is_audit_log_unavailable {
             reject(
                 Rejection::new("ServiceUnavailable", UNAVAILABLE_MESSAGE)
@@ -307,8 +308,8 @@ impl Handler {
             headers.insert(HOST_ID_HEADER, id.clone());
             headers.insert(REQUEST_ID_HEADER, id);
         }
-        // Send the region with a 403 too, because clients discover the region with an unsigned
-        // HEAD.
+        // Send the region even with a 403, because clients discover a bucket's region with an
+        // unsigned HEAD.
         if is_bucket_read
             && status != 404
             && let Ok(region) = HeaderValue::from_str(&self.rules.region)
@@ -367,7 +368,8 @@ impl Handler {
 
     /// Validates a request, and selects the s3s service that handles it.
     async fn admit(&self, parts: &mut Parts) -> Result<(AdmittedRequest, &S3Service), Rejection> {
-        // The console's host name never names a bucket.
+        // Skip the misaddressing check on the console's listener, whose host name never names a
+        // bucket.
         let misaddressed_rules = match self.console {
             Some(_) => None,
             None => {
@@ -400,9 +402,9 @@ impl Handler {
         Ok((admitted_request, service))
     }
 
-    /// Appends a slash to a bucket's path if the SigV2 signature is valid with the slash. This is
-    /// needed because botocore sends `/bucket` but signs `/bucket/`, as S3 expects. Other clients
-    /// sign the path that they send.
+    /// Appends a slash to the path of a bucket request if the SigV2 signature is valid with the
+    /// slash. botocore sends `/bucket` but signs `/bucket/`, as S3 expects. Other clients sign the
+    /// path that they send.
     async fn restore_signed_slash(&self, parts: &mut Parts) {
         let path = parts.uri.path();
         if path.ends_with('/') || host::addresses_object(parts, &self.rules) {
@@ -531,9 +533,8 @@ impl Handler {
     }
 }
 
-/// Whether the request is a health or readiness check. Checks are accepted for any host name.
-/// However, a signed request to a virtual-hosted bucket is never a check, because its path
-/// addresses an object.
+/// Whether the request is a health or readiness check, whatever its host name. The exception is a
+/// signed request to a virtual-hosted bucket, where the path is an object key.
 fn is_health_check(request: &Request<Incoming>, rules: &RequestRules) -> bool {
     matches!(request.uri().path(), HEALTH_PATH | READY_PATH)
         && matches!(*request.method(), Method::GET | Method::HEAD)

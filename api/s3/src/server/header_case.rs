@@ -45,7 +45,7 @@ const CAPITALIZED_HEADERS: [&str; 24] = [
     "Vary",
 ];
 
-/// Returns the extensions that make hyper capitalize response headers as S3 does.
+/// Returns the response extensions that make hyper capitalize header names as S3 does.
 pub async fn extensions() -> &'static Extensions {
     static EXTENSIONS: OnceCell<Extensions> = OnceCell::const_new();
     EXTENSIONS

@@ -24,8 +24,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-/// Timeout for a connection accepted before the gateway is ready. Such a connection serves one
-/// request.
+/// Maximum lifetime of a connection accepted before the gateway is ready. Such a connection serves
+/// one request.
 const NOT_READY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of concurrent connections before the gateway is ready. Further connections wait.
 const NOT_READY_CONNECTIONS_MAX: usize = 64;
@@ -94,7 +94,8 @@ impl ListenSocket {
         self.address
     }
 
-    /// Responds to requests with "not ready" and `reason`, until this future is dropped.
+    /// Responds to every request except the liveness check with a 503 that gives `reason`, until
+    /// this future is dropped.
     pub async fn serve_not_ready(&self, reason: &'static str) {
         let mut tasks = JoinSet::new();
         loop {

@@ -58,7 +58,8 @@ impl TrustedProxies {
             .any(|network| network.contains(address))
     }
 
-    /// Determines the original client of a request received from `peer_ip`.
+    /// Determines the original client of a request received from `peer_ip`. `is_tls` describes the
+    /// connection from that peer.
     pub(super) fn resolve_client(
         &self,
         peer_ip: IpAddr,
@@ -73,8 +74,8 @@ impl TrustedProxies {
         }
         let used_plain_http = header_values_reversed(headers, FORWARDED_PROTO_HEADER)
             .any(|scheme| !scheme.eq_ignore_ascii_case("https"));
-        // Walk from the last entry, and stop at the first untrusted address: earlier entries may be
-        // forged.
+        // Walk backwards from the last entry, and take the first untrusted address as the client.
+        // The client may have forged the entries before it.
         let mut address = Some(peer_ip);
         for text in header_values_reversed(headers, FORWARDED_FOR_HEADER) {
             address = parse_address(text);
@@ -100,7 +101,7 @@ fn header_values_reversed<'a>(headers: &'a HeaderMap, name: &str) -> impl Iterat
         .map(str::trim)
 }
 
-/// Parses an IP address, with or without a port, which some proxies add.
+/// Parses an IP address, ignoring the port that some proxies append.
 fn parse_address(text: &str) -> Option<IpAddr> {
     let bare_address = text
         .strip_prefix('[')

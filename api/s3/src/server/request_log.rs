@@ -388,7 +388,7 @@ fn is_safe_to_log(access_key: &str, config: &Config) -> bool {
     config.users.contains_key(access_key) || is_temporary()
 }
 
-/// Splits a query into decoded names and raw values.
+/// Splits a query into pairs of a percent-decoded name and a still-encoded value.
 fn query_pairs(query: &str) -> impl Iterator<Item = (Cow<'_, str>, &str)> {
     query.split('&').map(|pair| {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
@@ -399,8 +399,8 @@ fn query_pairs(query: &str) -> impl Iterator<Item = (Cow<'_, str>, &str)> {
     })
 }
 
-/// Redacts signatures, tokens and all access keys other than `loggable_access_key` from a URL's
-/// query.
+/// Redacts a URL's query: signatures, tokens, SSE-C keys, and every access key except
+/// `loggable_access_key`.
 fn redact_secrets(url: &str, loggable_access_key: Option<&str>) -> String {
     let Some((path, query)) = url.split_once('?') else {
         return url.to_owned();

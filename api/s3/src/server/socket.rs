@@ -21,12 +21,14 @@ use tokio_util::either::Either;
 /// `WINDOW_BYTES_MIN` bytes. No client is disconnected sooner, even if other connections are
 /// waiting.
 const STALL_WINDOW: Duration = Duration::from_secs(20);
-/// Bytes that a client must accept to restart the stall window. The window is long because the
+/// Bytes that a client must accept to restart the stall window. `STALL_WINDOW` is long because the
 /// kernel reports progress in large steps, each a fraction of the send buffer.
 const WINDOW_BYTES_MIN: usize = 640 << 10;
-/// Maximum time that writes may block when no other connection is waiting.
+/// When no other connection is waiting, a stalled client is disconnected only after writes have
+/// blocked for this long.
 const PAUSE_MAX: Duration = Duration::from_secs(3600);
-/// How many times per window a stalled socket checks whether other connections are waiting.
+/// Once a client is stalled, its socket checks this many times per `STALL_WINDOW` whether other
+/// connections are waiting.
 const CHECKS_PER_WINDOW: u32 = 20;
 
 /// How long to read and discard the remainder of a request after the response is sent.

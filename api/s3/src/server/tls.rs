@@ -93,8 +93,8 @@ impl Tls {
             match self.reload().await {
                 Ok(true) => info!("reloaded the TLS certificate; new connections use it"),
                 Ok(false) => {}
-                // The error may be temporary: one of the two files may have been updated before the
-                // other.
+                // The error may be temporary: the certificate and key may not match because only
+                // one of the files has been updated so far.
                 Err(error) => {
                     warn!(
                         %error,

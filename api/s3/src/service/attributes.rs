@@ -56,7 +56,7 @@ impl Operations {
         let mut object = open(&*self.backend, &access, &key, version, ReadRange::Head)
             .await
             .map_err(to_s3_error)?;
-        // `ObjectParts` needs checksum access too, because the part list includes checksums.
+        // `ObjectParts` needs `ReadScope::Checksums` too, because the part list includes checksums.
         let needs_checksums = is_requested(ObjectAttributes::CHECKSUM)
             || is_requested(ObjectAttributes::OBJECT_PARTS);
         let scope = if needs_checksums {

@@ -175,9 +175,9 @@ impl Operations {
         }
         match buckets::create(&*self.backend, &bucket_creator, name.clone(), settings).await {
             Ok(_) => {}
-            // As in S3, recreating one's own bucket succeeds in us-east-1. If the request asks for
-            // Object Lock, it fails nevertheless, because a success would wrongly suggest that
-            // Object Lock is now enabled.
+            // As in S3, recreating one's own bucket succeeds in us-east-1, unless the request asks
+            // for Object Lock: a success would then wrongly suggest that Object Lock is now
+            // enabled.
             Err(OpError::Cluster(ClusterRejection::BucketOwnedByYou))
                 if is_object_lock_off && &*self.region == DEFAULT_REGION =>
             {

@@ -86,8 +86,8 @@ impl Operations {
         .map_err(to_s3_error)
     }
 
-    /// Parses the SSE-C key of a read request. Rejects a request that tries to choose an encryption
-    /// method.
+    /// Parses the SSE-C key of a request that cannot choose an encryption method: a read or a part
+    /// upload. Rejects the request if it has `x-amz-server-side-encryption`.
     pub(super) fn customer_key_for_read<T>(
         &self,
         request: &S3Request<T>,

@@ -134,8 +134,8 @@ impl Operations {
     }
 }
 
-/// Maps a write error to an S3 error. A file whose size is outside `allowed_sizes` is reported as
-/// `SourceError::TooLong` or `SourceError::Truncated`.
+/// Maps a write error to an S3 error. `SourceError::TooLong` and `SourceError::Truncated` are how
+/// `source` reports a file size outside `allowed_sizes`.
 fn map_upload_error(
     error: WriteError,
     source: &dyn Source,

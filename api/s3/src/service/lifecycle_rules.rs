@@ -388,7 +388,7 @@ fn check_legacy_rules(rules: &[Rule]) -> Result<(), Rejection> {
             .filter_map(|rule| rule.filter.prefix.as_deref())
             .collect();
         prefixes.sort_unstable();
-        // After sorting, any overlap shows up between adjacent prefixes.
+        // If any prefix starts with another, then after sorting, some adjacent pair overlaps too.
         if let Some([shorter, longer]) = prefixes
             .array_windows()
             .find(|[shorter, longer]| longer.starts_with(shorter))
@@ -403,7 +403,8 @@ fn check_legacy_rules(rules: &[Rule]) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Converts stored rules back to the form in which they were submitted.
+/// Converts stored rules back to S3's format, with each filter in the form in which it was
+/// submitted.
 pub(super) fn rules_to_dto(lifecycle: &Lifecycle) -> Vec<LifecycleRule> {
     lifecycle.rules.iter().map(rule_to_dto).collect()
 }

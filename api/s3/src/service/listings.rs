@@ -57,7 +57,7 @@ impl KeyEncoding {
     }
 }
 
-/// A listing page converted for the response.
+/// A page of an object listing, converted to s3s's response types.
 struct ResponsePage {
     contents: Vec<Object>,
     prefixes: Vec<CommonPrefix>,
@@ -229,8 +229,8 @@ impl Operations {
         Ok(self.bucket_owner_dto(&bucket))
     }
 
-    /// Returns the user who will own the uploaded object. With ACLs disabled, that is the bucket's
-    /// owner.
+    /// Returns the user who will own the object once the multipart upload is completed. With ACLs
+    /// disabled, that is the bucket's owner.
     fn upload_owner(
         &self,
         access_request: &tenfour_ops::requester::AccessRequest,

@@ -69,20 +69,20 @@ impl Operations {
         Ok(S3Response::new(PutBucketLoggingOutput::default()))
     }
 
-    /// Refreshes the cached configuration, so that this gateway applies a changed setting at once.
-    /// If the refresh fails, this gateway picks up the change with its next request, as the other
-    /// gateways do.
+    /// Refreshes the cached configuration, so that this gateway applies a changed setting
+    /// immediately. Errors are ignored: this gateway then picks up the change with its next
+    /// request, as the other gateways do.
     pub(super) async fn refresh_config(&self) {
         drop(self.backend.refresh_config().await);
     }
 }
 
 /// Validates the target bucket for access logs. The target must have the same owner as the source
-/// bucket, and must not deny log delivery.
+/// bucket, and its policy must not deny writes by the logging service.
 ///
 /// The root user owns the buckets of all IAM users, so the same-owner check alone would let one
-/// team write into another team's bucket. So one more condition applies: either the target grants
-/// log delivery, or the requester is allowed to write the log objects.
+/// team write into another team's bucket. Therefore, either the target must also grant writes to
+/// the logging service, or the requester must be allowed to write the log objects.
 fn check_target(
     config: &Config,
     access_request: &AccessRequest,

@@ -34,8 +34,9 @@ pub use operations::Operations;
 use s3s::dto;
 use s3s::{S3, S3Request, S3Response, S3Result};
 
-/// Defines one `S3` trait method per line of the form `name = handler(argument): Input -> Output`,
-/// where `argument` is optional. Each method has the signature that `async_trait` would generate.
+/// Defines one `S3` trait method per line of the form `name = handler(argument): Input -> Output`.
+/// The method calls `handler` with the optional `argument` and the request. It has the signature
+/// that `async_trait` would generate.
 macro_rules! operations {
     ($($name:ident = $handler:ident($($argument:expr)?): $input:ident -> $output:ident;)*) => {$(
         fn $name<'this, 'response>(

@@ -40,8 +40,8 @@ impl Operations {
         Ok(S3Response::new(output))
     }
 
-    /// Sets the bucket's notification rules. As in S3, each target must first accept a test event,
-    /// unless the client skips destination validation.
+    /// Sets the bucket's notification rules. As in S3, each event target (destination) must first
+    /// accept a test event, unless the client skips destination validation.
     pub(super) async fn on_put_bucket_notification_configuration(
         &self,
         request: S3Request<PutBucketNotificationConfigurationInput>,
@@ -83,8 +83,8 @@ impl Operations {
         ))
     }
 
-    /// Returns the distinct event targets that the rules name. Fails if any target is not
-    /// configured.
+    /// Returns the distinct names of the event targets that the rules refer to. Fails if any target
+    /// is not in the gateway's configuration.
     fn resolve_targets(
         &self,
         notification_rules: &NotificationRules,

@@ -255,8 +255,8 @@ impl Operations {
         let has_changes =
             has_changes || requested_encryption.is_some() || input.checksum_algorithm.is_some();
         let is_self_copy = copy_source.key == key && copy_source.access.bucket() == access.bucket();
-        // As in S3, copying an object onto itself is allowed if the bucket has default encryption,
-        // because applying that encryption counts as a change.
+        // A copy onto itself must change something. As in S3, a bucket's default encryption counts
+        // as a change.
         if !has_changes
             && is_self_copy
             && self
@@ -337,7 +337,7 @@ impl Operations {
             {
                 return Err(OpError::Access(AccessError::Denied));
             }
-            // A copy inherits only the tags of its source. Object Lock settings and
+            // Of the source's attributes, a copy inherits only the tags. Object Lock settings and
             // the storage class are never copied.
             let tags = if replaces_tags {
                 new_attributes.tags.clone()
@@ -395,9 +395,9 @@ impl Operations {
         Ok(S3Response::with_headers(output, headers))
     }
 
-    /// Returns whether the cached policies allow a deletion. This check runs first for anonymous
-    /// requests, to protect the metadata service: [`delete::delete_many`] may query that service
-    /// for each denied key.
+    /// Returns whether the cached policies allow a deletion. Anonymous requests are checked with
+    /// this before [`delete::delete_many`], which may query the metadata service for each denied
+    /// key, so that they cannot overload that service.
     fn may_delete(&self, access_request: &AccessRequest, identifier: &ObjectIdentifier) -> bool {
         let actions = actions::for_operation("DeleteObject", identifier.version_id.is_some())
             .unwrap_or_default();
@@ -424,8 +424,8 @@ impl Operations {
         let source_access_request = copy_source
             .access
             .with_object(Some(source_attributes.clone()));
-        // The tags belong to the new object, so ignore any existing destination object when
-        // authorizing.
+        // The tags are written to the new object, so authorize that without the attributes of any
+        // object that it replaces.
         read_actions
             .iter()
             .all(|action| source_access_request.also_allows(&config, action))

@@ -1,5 +1,5 @@
-//! Shared state and helpers of the S3 handlers: the backend, the requester, the access request and
-//! the request body.
+//! State that the S3 handlers share, and their helpers for getting a request's requester,
+//! `AccessRequest` and body.
 
 use crate::body::expected::ExpectedDigests;
 use crate::body::payload::{BodySource, RawBody};
@@ -28,7 +28,7 @@ pub(super) const DEFAULT_CHECKSUM: ChecksumKind = ChecksumKind::Crc64Nvme;
 /// a public bucket lets anyone start them.
 const ANONYMOUS_UPLOADS_MAX: usize = 32;
 
-/// The S3 operation handlers. Clones share the limit on concurrent copies.
+/// The S3 operation handlers. Clones share the limits on concurrent copies and anonymous uploads.
 #[derive(Clone)]
 pub struct Operations {
     pub(super) backend: Arc<dyn Backend>,
@@ -128,8 +128,8 @@ pub(super) fn header<'a, T>(request: &'a S3Request<T>, name: &str) -> Option<&'a
         .and_then(|value| value.to_str().ok())
 }
 
-/// Returns the access request that was authorized before the body was read. If there is none for
-/// `bucket`, builds a new one.
+/// Returns the `AccessRequest` that `AccessCheck` authorized before the body was read. If there is
+/// none for `bucket`, builds a new one, which has not been authorized.
 pub(super) fn access_request<T>(request: &S3Request<T>, bucket: &str) -> S3Result<AccessRequest> {
     if let Some(access_request) = request
         .extensions
@@ -161,7 +161,7 @@ pub(super) fn open_body<T>(
         )?;
         Some((source, body.has_signed_chunks()))
     });
-    // `RawBody` is missing only if request validation did not recognise the path as an object path.
+    // `RawBody` is missing only if `guard::admit` did not recognise the path as that of an object.
     source_and_signed_flag.ok_or_else(|| {
         to_s3_error(errors::rejection(
             S3ErrorCode::InvalidURI,

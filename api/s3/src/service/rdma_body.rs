@@ -1,11 +1,11 @@
-//! Transfers bodies by RDMA for requests with `x-amz-rdma-token` or another vendor's equivalent
-//! header.
+//! Transfers bodies by RDMA for requests that carry an RDMA descriptor (also called a token), in
+//! `x-amz-rdma-token` or another vendor's equivalent header.
 //!
 //! Only GetObject, PutObject and UploadPart have an RDMA data path. All other operations ignore the
 //! header.
 //!
 //! Invariant: a PUT or part upload that has an RDMA descriptor and no HTTP body either stores the
-//! data from the client's memory, or fails. It never stores an empty body instead.
+//! data from the client's memory, or fails. It never stores an empty object or part instead.
 
 use super::operations::{Operations, map_write_error, open_body, requester};
 use crate::body::expected::ExpectedDigests;
@@ -41,7 +41,8 @@ const METADATA_TOKEN_HEADER: &str = "x-amz-meta-rdma-token";
 pub(super) enum BodyTransport {
     /// HTTP, because the request has no RDMA descriptor.
     Http,
-    /// HTTP, because the RDMA descriptor was declined. Holds the reason.
+    /// The request's RDMA descriptor cannot be used, for the given reason. The body is transferred
+    /// over HTTP if the client can fall back; otherwise the request fails.
     Declined(String),
     /// RDMA, to or from the given client memory.
     Rdma(TokenMemory),
@@ -111,7 +112,7 @@ fn add_declined_headers(headers: &mut HeaderMap, reason: &str) {
 }
 
 /// Adds a completed RDMA transfer's bytes to the counters, and returns the response headers for the
-/// transfer.
+/// transfer. `reply_status` is the value of `x-amz-rdma-reply`.
 pub(crate) fn record_transfer(
     counters: &RdmaTokenCounters,
     reply_status: &'static str,
@@ -129,7 +130,7 @@ pub(crate) fn record_transfer(
     headers
 }
 
-/// Counts a declined or failed RDMA transfer.
+/// Increments the counter of declined or of failed RDMA transfers, if `error` reports one of those.
 pub(crate) fn count_rejection(counters: &RdmaTokenCounters, error: &errors::Rejection) {
     let counter = match error.code() {
         "RDMANotSupported" => &counters.declined_requests,
@@ -171,7 +172,8 @@ impl Operations {
                     self.count_and_convert_error(TransferError::NotSupported(reason)),
                 ));
             }
-            // Clients of NVIDIA's cuObject library may send both a descriptor and a body.
+            // Clients of NVIDIA's cuObject library may send both a descriptor and a body. Store the
+            // body.
             BodyTransport::Rdma(memory) if !memory.is_connected() => {
                 Some("The request has an HTTP body, which was stored instead of the data in the RDMA buffer.".to_owned())
             }
@@ -329,8 +331,9 @@ impl Operations {
     }
 }
 
-/// Checks that the HTTP payload is unsigned, or is signed as empty. Any other signed hash is
-/// rejected, because it would wrongly suggest that the signature protects the data sent over RDMA.
+/// Checks that the request's `x-amz-content-sha256` is `UNSIGNED-PAYLOAD`, absent, or the hash of
+/// an empty body. Any other hash is rejected, because it would wrongly suggest that the signature
+/// protects the data sent over RDMA.
 fn check_empty_payload<T>(request: &S3Request<T>) -> S3Result<()> {
     let Some(body) = request.extensions.get::<RawBody>() else {
         return Err(to_s3_error(errors::rejection(

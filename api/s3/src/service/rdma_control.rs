@@ -54,7 +54,7 @@ pub struct ControlRoute {
     token_service: Arc<TokenService>,
 }
 
-/// A response without a body.
+/// The response to a control request, which never has a body.
 struct ControlResponse {
     status: StatusCode,
     headers: HeaderMap,
@@ -158,7 +158,8 @@ impl ControlRoute {
                 "An RDMA control request must not have a body.",
             ));
         }
-        // A checksum header describes the empty HTTP body, not the data in RDMA memory.
+        // Verify any checksum header against the empty HTTP body; it does not describe the data
+        // sent over RDMA.
         verify(b"", &ExpectedDigests::from_headers(&request.headers)?, &[])?;
         match path {
             CONNECT_PATH => {

@@ -36,7 +36,7 @@ const OVERRIDABLE_HEADERS: [(&str, &str); 6] = [
     ("content-encoding", "response-content-encoding"),
 ];
 
-/// Builds a read request from the version, range and conditions.
+/// Builds the `ReadRequest` for a GET or HEAD.
 fn build_read_request<T>(
     request: &S3Request<T>,
     range: Option<Range>,
@@ -260,8 +260,8 @@ impl Operations {
         Ok(response)
     }
 
-    /// Returns the checksum headers for a read of one part of an object with a composite checksum.
-    /// For such a read, `response.manifest` lists only the requested part.
+    /// Returns the checksum headers for a read by `partNumber`, or none if the object has no
+    /// composite checksum. For such a read, `response.manifest` lists only the requested part.
     async fn part_checksum_headers(
         &self,
         access_request: &AccessRequest,

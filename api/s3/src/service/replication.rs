@@ -186,8 +186,9 @@ fn parse_configuration(
     ))
 }
 
-/// Parses the destination. `role` is the name of a remote. It may be written as an IAM role ARN,
-/// because tools such as Terraform require that form.
+/// Parses the destination. `role` is the name of a remote, that is, another S3 store that an
+/// operator has registered. It may be written as an IAM role ARN, because tools such as Terraform
+/// require that form.
 fn parse_destination(role: &str, bucket_arn: &str) -> Result<Destination, Rejection> {
     let role_name = role
         .strip_prefix("arn:aws:iam::")

@@ -181,7 +181,7 @@ impl Operations {
         Ok(S3Response::new(PutObjectLegalHoldOutput::default()))
     }
 
-    /// Returns a version's attributes. Fails unless the bucket has Object Lock.
+    /// Returns an object version's attributes. Fails unless the bucket has Object Lock enabled.
     async fn load_lock_attributes(
         &self,
         access_request: &AccessRequest,

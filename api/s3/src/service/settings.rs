@@ -1,7 +1,7 @@
-//! Helpers for stored bucket settings, and handlers for the settings that have no effect on this
-//! server.
+//! Helpers for stored bucket settings, and handlers for the S3 settings that this server does not
+//! implement, such as transfer acceleration and request payment.
 //!
-//! For those settings, a value is stored and returned if it requires no action from the server. Any
+//! For such a setting, a value is stored and returned if it requires no action from the server. Any
 //! other value is rejected. Reading an unset setting returns the same response as in S3, because
 //! bucket management tools query every setting.
 
@@ -84,8 +84,8 @@ impl Operations {
         Ok(settings.documents.get(name).cloned())
     }
 
-    /// Removes a setting, and returns whether it was set. Commits nothing if it was not, so that
-    /// the request succeeds at every feature level.
+    /// Removes a setting, and returns whether it was set. If it was not set, commits no metadata
+    /// command, so that the request succeeds even at a feature level too low for that command.
     pub(super) async fn remove_setting(
         &self,
         access_request: &AccessRequest,
@@ -219,7 +219,8 @@ pub(super) fn malformed_xml(reason: &str) -> Rejection {
     )
 }
 
-/// Parses a stored XML bucket setting.
+/// Parses an XML bucket setting. The text is assumed to come from storage, so a failure is an
+/// internal error.
 pub(super) fn parse_document<T: for<'xml> Deserialize<'xml>>(text: &str) -> Result<T, Rejection> {
     let parse_result = T::deserialize(&mut Deserializer::new(text.as_bytes()));
     parse_result.map_err(|error| {

@@ -74,12 +74,14 @@ pub fn timestamp_to_dto(unix_ms: u64) -> Timestamp {
     Timestamp::from(datetime_from_ms(unix_ms / 1000 * 1000))
 }
 
-/// Converts a modification time condition to Unix seconds. A time before 1970 matches no object.
+/// Converts the time in an `x-amz-if-match-*-time` condition to Unix seconds. A time before 1970
+/// becomes `u64::MAX`, which matches nothing.
 pub fn modified_time_condition(time: Timestamp) -> u64 {
     u64::try_from(unix_seconds(time)).unwrap_or(u64::MAX)
 }
 
-/// Converts a size condition. A negative size matches no object.
+/// Converts the size in an `x-amz-if-match-size` condition. A negative size becomes `u64::MAX`,
+/// which matches no object.
 pub fn size_condition(bytes: i64) -> u64 {
     u64::try_from(bytes).unwrap_or(u64::MAX)
 }

@@ -291,8 +291,9 @@ impl Operations {
         }
     }
 
-    /// Fills in the encryption and checksum for a retried CompleteMultipartUpload. Reads both from
-    /// the completed object, since the upload no longer exists.
+    /// Fills in the encryption and checksum from the completed object. A retried
+    /// CompleteMultipartUpload lacks both, because the upload no longer exists. Does nothing if the
+    /// object has since been replaced.
     async fn fill_encryption_and_checksum(
         &self,
         access_request: &AccessRequest,

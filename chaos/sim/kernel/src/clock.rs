@@ -1,5 +1,5 @@
-//! Simulated clocks. Each machine's monotonic and wall clocks are derived from world time, the
-//! simulation's global time.
+//! Simulated clocks. Each machine's monotonic and wall clocks are derived from the simulation's
+//! global time (`World::now`).
 
 use super::gate::real_syscall;
 use super::threads::is_active;

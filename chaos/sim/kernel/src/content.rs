@@ -1,14 +1,14 @@
 //! File contents, and the loss of unflushed writes on a power cut.
 //!
 //! Contents are stored as sparse pages. An undo record holds the previous contents of the pages
-//! written since the last flush. A flush drops the undo records. A power cut restores all, some or
-//! none of the saved pages, depending on the seed.
+//! written since the last flush. A flush (`fsync`) drops the undo records. A power cut reverts all,
+//! some or none of those pages, depending on the simulation's random seed.
 
 use super::random::Random;
 use std::collections::BTreeMap;
 
 pub const PAGE_BYTES: usize = 4096;
-/// A write of one sector is atomic in a power cut.
+/// A power cut never tears a write within one sector.
 const SECTOR_BYTES: usize = 512;
 
 static ZEROS: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
@@ -117,7 +117,7 @@ impl FileContent {
     }
 
     /// Starts a flush. Writes made after this call are not part of the flush. Returns whether there
-    /// are unflushed changes.
+    /// is anything to flush.
     pub fn start_flush(&mut self) -> bool {
         self.flushing_record_count = self.undo_records.len();
         self.flushing_record_count > 0

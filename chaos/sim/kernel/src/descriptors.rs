@@ -1,8 +1,8 @@
 //! The file descriptor table, and `epoll` readiness notification.
 //!
 //! Simulated descriptors start at [`FIRST_FD`]. Lower descriptors belong to the real kernel, and
-//! are used only for file-backed memory. As in POSIX, the lowest free descriptor is allocated.
-//! However, a killed machine's descriptors are never reused.
+//! are used only for file-backed memory. As in POSIX, a new descriptor gets the lowest free number,
+//! except that the numbers held by a killed machine are never reused.
 //!
 //! Invariant: the last close of a file removes the file from every epoll set.
 
@@ -188,8 +188,8 @@ impl World {
         }
     }
 
-    /// Queues the file in every epoll set that watches it, and wakes the threads waiting on those
-    /// sets.
+    /// Adds the file to the ready list of every epoll set that watches it, and wakes the threads
+    /// waiting on those sets.
     pub fn notify_watchers(&mut self, file_id: usize) {
         let Some(file) = self.descriptors.files.get(&file_id) else {
             return;

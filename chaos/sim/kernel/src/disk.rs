@@ -1,7 +1,8 @@
 //! The simulated file system. Each machine keeps its files in its own top-level directory.
 //!
-//! Like a file, a directory records its changes since the last flush. A power cut reverts some of
-//! the most recent changes; the seed determines how many. A rename within one directory is atomic.
+//! Like a file, a directory keeps undo records of its changes since the last flush. A power cut
+//! reverts the most recent changes; the simulation's random seed determines how many. A rename
+//! within one directory is atomic.
 
 use super::content::FileContent;
 use super::random::Random;
@@ -47,7 +48,8 @@ type DirectoryUndoRecord = Vec<(String, Option<u64>)>;
 pub struct Directory {
     /// Maps entry names to inode numbers.
     pub entries: BTreeMap<String, u64>,
-    /// For each change since the last flush, the values that the changed entries had before.
+    /// One record per change since the last flush: the names that changed, each with its previous
+    /// inode (`None` if the name did not exist).
     undo_records: Vec<DirectoryUndoRecord>,
 }
 
@@ -217,7 +219,8 @@ impl Disks {
         }
     }
 
-    /// Decrements the inode's open count, and releases the lock if the closed file holds it.
+    /// Decrements the inode's open count, and releases the inode's `flock` if the closed file holds
+    /// it.
     pub fn on_close(&mut self, inode: u64, file_id: usize) {
         if let Some(inode) = self.inodes.get_mut(&inode) {
             inode.open_count -= 1;
@@ -227,7 +230,7 @@ impl Disks {
         }
     }
 
-    /// Implements `flock`, without ever blocking.
+    /// Implements `flock`, without ever blocking. Returns 0 or `-errno`.
     pub fn lock(&mut self, inode: u64, file_id: usize, is_acquiring: bool) -> i32 {
         let Ok(inode) = self.get(inode) else {
             return -libc::EBADF;

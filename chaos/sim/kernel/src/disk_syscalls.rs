@@ -14,7 +14,7 @@ const FLUSH_LATENCY_RANGE_NS: (u64, u64) = (80_000, 1_500_000);
 /// Maximum length of a file name.
 const NAME_BYTES_MAX: usize = 255;
 
-/// Handles a file system call. Returns `None` for any other call.
+/// Handles a system call on a file or directory. Returns `None` for any other call.
 pub fn handle(syscall_number: libc::c_long, arguments: [usize; 6]) -> Option<SyscallResult> {
     let [arg0, arg1, arg2, arg3, arg4, _] = arguments;
     let descriptor = arg0 as i32;

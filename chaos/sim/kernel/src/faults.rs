@@ -1,5 +1,5 @@
-//! Fault injection for machines, links, clocks and disks. The caller decides which faults occur and
-//! when.
+//! Fault injection for machines, network links, clocks and disks. The caller decides which faults
+//! occur and when.
 
 pub use super::disk::DiskFault;
 use super::with_world;
@@ -28,7 +28,7 @@ pub fn cut_power(machine: Machine, dir: &str) {
     });
 }
 
-/// Cuts or restores the link from `source` to `destination`, in that direction only.
+/// Cuts or restores the network link from `source` to `destination`, in that direction only.
 pub fn set_link_cut(source: Machine, destination: Machine, is_cut: bool) {
     with_world(|world| {
         world.network.set_cut(source, destination, is_cut);
@@ -43,7 +43,7 @@ pub fn set_extra_latency(machine: Machine, latency_ns: u64) {
     with_world(|world| world.network.set_extra_latency(machine, latency_ns));
 }
 
-/// Limits each of a machine's links to `bytes_per_second`; 0 removes the limit.
+/// Limits each of a machine's network links to `bytes_per_second`; 0 removes the limit.
 pub fn throttle(machine: Machine, bytes_per_second: u64) {
     with_world(|world| world.network.set_bandwidth_limit(machine, bytes_per_second));
 }
@@ -54,8 +54,8 @@ pub fn set_tcp_segments_delayed(machine: Machine, is_delayed: bool) {
     with_world(|world| world.network.set_delayed(machine, is_delayed));
 }
 
-/// Resets a random half of a machine's connections to other machines. A request in flight may then
-/// be executed, while its response is lost.
+/// Resets each of a machine's connections to other machines with probability 1/2. A request in
+/// flight may then be executed although its response is lost.
 pub fn reset_connections(machine: Machine) {
     with_world(|world| {
         for stream_id in world.descriptors.stream_ids() {

@@ -1,13 +1,14 @@
 //! Intercepts all system calls of this process, using Linux's *syscall user dispatch*.
 //!
-//! While [`INTERCEPTING`] is set, the kernel raises a signal for each `syscall` instruction instead
-//! of executing it. This also covers calls made by the standard library, by glibc and by inline
-//! assembly, so no call can be missed. The only exemption is the assembly stub below, called the
-//! gate. A call that the simulation does not implement aborts the run and prints the call's number.
+//! While [`INTERCEPTING`] is set, the real kernel raises `SIGSYS` for each `syscall` instruction
+//! instead of executing it. This also covers calls made by the standard library, by glibc and by
+//! inline assembly, so no call can be missed. Only calls made from the assembly stub below, "the
+//! gate", reach the real kernel. A call that the simulation does not implement aborts the run and
+//! prints the call's number.
 //!
 //! Handling a signal costs more than simulating a typical call. This module therefore also
-//! overrides the libc wrappers that the servers use most, so that they enter the simulation
-//! directly.
+//! overrides the libc wrappers that the servers use most, so that those calls enter the simulation
+//! without a signal.
 
 use std::arch::global_asm;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -68,7 +69,8 @@ struct KernelSigaction {
 /// Makes a system call to the real kernel.
 pub fn real_syscall(number: libc::c_long, arguments: [usize; 6]) -> isize {
     let [a, b, c, d, e, f] = arguments;
-    // SAFETY: the gate only makes the system call, and the callers pass valid arguments for it.
+    // SAFETY: the assembly stub only makes the system call, and the callers pass valid arguments
+    // for it.
     unsafe { tenfour_sim_gate_call(number as usize, a, b, c, d, e, f) }
 }
 
@@ -122,7 +124,8 @@ pub fn is_intercepting() -> bool {
     INTERCEPTING.load(Ordering::Relaxed) == 1
 }
 
-/// Makes a system call with libc's convention: on failure, sets `errno` and returns -1.
+/// Simulates a system call, or makes the real one if interception is off. Follows libc's
+/// convention: on failure, sets `errno` and returns -1.
 fn libc_syscall(number: libc::c_long, arguments: [usize; 6]) -> isize {
     let result = if is_intercepting() {
         stop_intercepting();

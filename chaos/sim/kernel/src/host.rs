@@ -40,7 +40,8 @@ impl CpuList {
     }
 
     /// Pins the calling thread, and any threads or processes that it spawns afterwards, to one CPU.
-    /// Simulated threads run one at a time, so more CPUs would only make each wake-up slower.
+    /// `cpu_index` indexes this list and wraps around. Simulated threads run one at a time, so more
+    /// CPUs would only make each wake-up slower.
     pub fn pin(&self, cpu_index: usize) {
         let Some(cpu) = self.0.get(cpu_index % self.count()) else {
             return;

@@ -1,4 +1,5 @@
-//! Detection of peers that vanish silently, after a link cut or a power cut.
+//! Detects TCP peers that vanish silently, after a network link is cut or the peer's machine loses
+//! power.
 //!
 //! As with real TCP, a connection detects a vanished peer only if it has keep-alive enabled or has
 //! unacknowledged data.

@@ -1,8 +1,9 @@
 //! Lets the threads of a killed machine release process-wide locks before they stop.
 //!
-//! sled has a process-wide lock, and all simulated machines share one process. If a replica were
-//! killed inside sled, it would hold the lock forever and block all other replicas. A real cluster
-//! does not have this problem, because each replica is a separate process.
+//! sled, the metadata replicas' embedded database, has a process-wide lock, and all simulated
+//! machines share one process. If a replica were killed inside sled, it would hold the lock forever
+//! and block all other replicas. A real cluster does not have this problem, because each replica is
+//! a separate process.
 //!
 //! Killed threads therefore keep running until they make a system call that sled never makes. They
 //! belong to no machine and their descriptors are closed, so they cannot affect the simulation.
@@ -26,9 +27,9 @@ pub fn park_if_killed_outside_sled(syscall_number: libc::c_long, arguments: [usi
     }
 }
 
-/// Returns whether sled could make this system call while holding a lock, or while starting a pool
-/// thread that `prctl` has not named yet. In both cases, sled's futex waits have no timeout, so a
-/// timed wait is not from sled.
+/// Returns whether sled could make this system call, either while it holds a lock or while one of
+/// its pool threads is starting, before the thread has named itself with `prctl`. In both cases,
+/// sled's futex waits have no timeout, so a timed wait is not from sled.
 fn may_come_from_sled(
     syscall_number: libc::c_long,
     [_, op, _, timeout_address, ..]: [usize; 6],

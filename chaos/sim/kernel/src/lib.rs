@@ -1,8 +1,8 @@
 //! A simulated operating system that runs many machines in one process: threads, time, randomness,
 //! files and TCP.
 //!
-//! The servers and the standard library run on it unchanged, and cannot see the real machine. The
-//! seed fully determines a run. This crate does not depend on tenfour.
+//! The servers and the standard library run on it unchanged, and cannot see the real machine. A run
+//! is fully determined by its random seed. This crate does not depend on tenfour.
 //!
 //! The entry points are [`init`], which creates the simulated world, and [`start_process`], which
 //! runs a program on one machine. `gate` intercepts system calls, `syscalls` dispatches them,
@@ -71,7 +71,8 @@ pub fn init(seed: u64) -> Result<(), &'static str> {
     Ok(())
 }
 
-/// Gives a simulated thread access to the world, with system call interception suspended.
+/// Runs `operation` on the simulation's state (`World`) from a simulated thread, with system call
+/// interception suspended.
 fn with_world<T>(operation: impl FnOnce(&mut World) -> T) -> T {
     gate::stop_intercepting();
     let result = borrow_world(operation);
@@ -123,8 +124,8 @@ pub fn take_exited_processes() -> Vec<(Machine, i32)> {
 }
 
 /// Ends the simulation. The calling thread's system calls go to the real kernel again, and no other
-/// thread runs. Returns the simulated duration, the number of steps (simulated system calls), and a
-/// hash of those steps.
+/// thread runs. Returns the simulated duration, the number of simulated system calls, and a hash of
+/// those calls.
 pub fn finish() -> (Duration, u64, u64) {
     gate::stop_intercepting();
     spin::stop_sampling();
@@ -145,7 +146,8 @@ pub fn trace_message(text: &str) {
     });
 }
 
-/// Prints `reason` and exits. Used for operations that the simulation does not support.
+/// Prints `reason` and exits the real process with status 3. Used for operations that the
+/// simulation does not support.
 fn abort(reason: &str) -> ! {
     gate::stop_intercepting();
     let text = format!("tenfour-sim: {reason}\n");

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const LOCAL_LATENCY_RANGE_NS: (u64, u64) = (3_000, 15_000);
 /// Range of latencies between two machines.
 const REMOTE_LATENCY_RANGE_NS: (u64, u64) = (30_000, 200_000);
-/// One TCP segment in this many has a much higher latency.
+/// On average, one TCP segment in this many gets a latency from `LATENCY_SPIKE_RANGE_NS`.
 const SEGMENTS_PER_LATENCY_SPIKE: u64 = 200;
 const LATENCY_SPIKE_RANGE_NS: (u64, u64) = (1_000_000, 20_000_000);
 /// For the machines in `Network::delayed_machines`, one segment in this many is delayed so long
@@ -70,8 +70,9 @@ impl Network {
         extra_latency_ns + random.between(min_ns, max_ns)
     }
 
-    /// Reserves a throttled link for a segment, and returns the segment's queueing and transmission
-    /// time in nanoseconds. All connections between two machines share one queue.
+    /// Reserves time for a segment on a bandwidth-limited link, and returns the segment's queueing
+    /// and transmission time in nanoseconds, or 0 if the link has no limit. All connections between
+    /// two machines share one queue per direction.
     pub fn reserve_transmission_time(
         &mut self,
         now_ns: u64,

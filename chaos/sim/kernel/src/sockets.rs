@@ -2,8 +2,8 @@
 //! corrupted.
 //!
 //! Each direction of a stream is a queue of segments with arrival times. Order is preserved within
-//! a stream, but not across streams. While a link is cut, segments are held back as if they were
-//! being retransmitted. A connection times out if its peer stays silent.
+//! a stream, but not across streams. While the network link is cut, segments stay queued, as if
+//! they were being retransmitted. A connection times out if its peer stays silent.
 
 use super::descriptors::FileKind;
 use super::world::{Event, Machine, World};
@@ -48,7 +48,8 @@ pub struct Stream {
     /// Whether `SO_KEEPALIVE` is set, so that even an idle connection detects a vanished peer.
     pub keepalive_enabled: bool,
     pub(super) peer_machine: Machine,
-    /// Data that has arrived, each segment with the number of its bytes that were already read.
+    /// Segments that have arrived and are not fully read, each with the offset of its first unread
+    /// byte.
     receive_queue: VecDeque<(Vec<u8>, usize)>,
     receive_queue_bytes: usize,
     /// Segments that are on their way to this end.
@@ -179,7 +180,8 @@ impl World {
         (first_id, second_id)
     }
 
-    /// Sends as much as fits in the window. Returns the byte count or `-errno`.
+    /// Sends as many bytes as fit in the send window (`WINDOW_BYTES`). Returns the byte count or
+    /// `-errno`.
     pub fn send(&mut self, stream_id: usize, buffers: &mut dyn Iterator<Item = &[u8]>) -> isize {
         let unread_bytes = self.bytes_unread_by_peer(stream_id);
         let Some(sender) = self.descriptors.stream(stream_id) else {
@@ -368,8 +370,8 @@ impl World {
         self.notify_watchers(stream_id);
     }
 
-    /// Resets a connection: `stream_id` fails at once, and `peer_id` fails after the segments in
-    /// flight have arrived.
+    /// Resets a connection: the stream `stream_id` fails immediately, and the stream `peer_id`
+    /// fails after the segments in flight have arrived.
     pub fn reset_connection(&mut self, stream_id: usize, peer_id: usize) {
         self.fail_stream(stream_id, libc::ECONNRESET);
         self.send_segment(stream_id, peer_id, Segment::Reset);

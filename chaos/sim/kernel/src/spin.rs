@@ -1,10 +1,10 @@
 //! Detects and suspends threads that busy-wait on memory without making system calls.
 //!
 //! A timer samples the running thread. The thread is spinning if its registers and the top of its
-//! stack match earlier samples, and it has made no simulated call since those samples. A thread
-//! that makes progress has different registers in each sample, and is not suspended.
+//! stack match earlier samples, and it has made no simulated system call since those samples. A
+//! thread that makes progress has different registers in each sample, and is not suspended.
 //!
-//! The timer is not deterministic. The run stays deterministic nevertheless, because a spinning
+//! The timer fires at nondeterministic points. The run is still reproducible, because a spinning
 //! thread's state does not depend on when the thread is suspended.
 
 use super::gate::{self, real_syscall};
@@ -21,7 +21,7 @@ const SAMPLE_WORDS: usize = 19;
 /// pointer.
 const RED_ZONE_BYTES: usize = 128;
 const SAMPLED_STACK_BYTES: usize = 1024;
-/// Number of repeated samples after which a thread counts as spinning.
+/// A thread counts as spinning once this many of its samples have matched an earlier sample.
 const SPIN_REPEAT_THRESHOLD: u32 = 3;
 /// Simulated time for which a spinning thread is first suspended. The time doubles with each
 /// further suspension, because detecting each spin costs real time.
@@ -40,8 +40,8 @@ pub struct SpinDetector {
 }
 
 impl SpinDetector {
-    /// Discards the samples. Called when the thread makes a simulated call, which shows that it is
-    /// not spinning.
+    /// Discards the samples. Called when the thread makes a simulated system call, which shows that
+    /// it is not spinning.
     pub fn reset(&mut self) {
         (self.sample_count, self.repeat_count, self.suspension_count) = (0, 0, 0);
     }

@@ -1,4 +1,4 @@
-//! Dispatches system calls to the parts of the simulation.
+//! Dispatches each system call to the module that simulates it.
 //!
 //! Memory management calls go to the real kernel, since all machines use the process's real memory.
 //! The allocator makes these calls, so handling them must not allocate or switch threads. All other
@@ -41,8 +41,8 @@ pub fn handle(syscall_number: usize, arguments: [usize; 6]) -> SyscallResult {
         | libc::SYS_memfd_create
         | libc::SYS_sigaltstack => return real_syscall(syscall_number, arguments),
         libc::SYS_exit => threads::exit(),
-        // All machines share the stdout and stderr locks, so a thread that holds either lock must
-        // not be preempted or killed.
+        // All machines share the standard library's stdout and stderr locks, and a thread holds one
+        // of them during this write. The thread must therefore not be preempted or parked here.
         libc::SYS_write | libc::SYS_writev if matches!(arguments[0], 1 | 2) => {
             return if killed::is_killed() {
                 errno_result(libc::EBADF)

@@ -1,5 +1,5 @@
 //! The scheduler. Simulated threads are real threads, but only one runs at a time; that thread is
-//! said to have the *turn*. The seed determines which thread runs next.
+//! said to have the *turn*. The simulation's random seed determines which thread runs next.
 //!
 //! A thread yields its turn when it would block, and occasionally at other system calls. Code
 //! between two system calls is not preempted. Invariant: exactly one thread has the turn, even
@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, Ordering};
 const SYSCALL_COST_NS: u64 = 200;
 /// Simulated time consumed by a yield, so that time advances while a thread spins.
 const YIELD_COST_NS: u64 = 1_000;
-/// A thread is preempted at one system call in this many.
+/// On average, one system call in this many preempts the calling thread.
 const SYSCALLS_PER_PREEMPTION: u64 = 24;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -38,7 +38,7 @@ struct Thread {
     is_woken: bool,
     /// Futex word, set to 1 to give this thread the turn.
     turn_futex: &'static AtomicU32,
-    /// Id of the real thread. Set when the thread first runs.
+    /// The real kernel's id (TID) for this thread. Set when the thread first runs.
     host_tid: i32,
     spin_detector: SpinDetector,
 }
@@ -48,7 +48,7 @@ pub struct Threads {
     threads_by_id: Vec<Thread>,
     run_queue: Vec<usize>,
     current: usize,
-    /// Id of a real thread that is exiting. The next thread to run waits until the exit is
+    /// TID of a real thread that is exiting. The next thread to run waits until the exit is
     /// complete, so that the exited thread's memory is reused deterministically.
     exiting_tid: Option<i32>,
     /// Futex wait queues, by address.
@@ -60,9 +60,9 @@ pub struct Threads {
     frozen_machines: BTreeMap<Machine, Vec<usize>>,
 }
 
-/// Id of the real thread that has the turn, or 0 while a thread is starting. The id is kept outside
-/// `World` for the sampling signal handler, which may run on a thread that must not access the
-/// world.
+/// TID of the real thread that has the turn, or 0 while a thread is starting. It is kept outside
+/// `World` for the spin detector's signal handler, which may run on a thread that does not have the
+/// turn and so must not access `World`.
 static RUNNING_TID: AtomicI32 = AtomicI32::new(0);
 
 /// Whether threads and clocks are being simulated.
@@ -206,7 +206,7 @@ impl Threads {
         }
     }
 
-    /// Freezes or resumes a machine.
+    /// Suspends all threads of a machine, or resumes them if `is_frozen` is false.
     pub fn freeze(&mut self, machine: Machine, is_frozen: bool) {
         if is_frozen {
             self.frozen_machines.entry(machine).or_default();
@@ -281,7 +281,7 @@ fn give_turn(turn_futex: &AtomicU32) {
     );
 }
 
-/// Blocks the real thread until it has the turn. The world must not be accessed before then.
+/// Blocks the real thread until it has the turn. The thread must not access `World` before then.
 fn await_turn(turn_futex: &AtomicU32) {
     while turn_futex.swap(0, Ordering::Acquire) == 0 {
         let wait_op = (libc::FUTEX_WAIT | libc::FUTEX_PRIVATE_FLAG) as usize;
@@ -445,7 +445,7 @@ unsafe extern "C" fn pthread_create(
     argument: *mut c_void,
 ) -> i32 {
     gate::stop_intercepting();
-    // SAFETY: the next definition of this symbol is glibc's, which has this type.
+    // SAFETY: `RTLD_NEXT` finds glibc's `pthread_create`, which has the type `PthreadCreateFn`.
     let real_pthread_create = unsafe {
         std::mem::transmute::<*mut c_void, PthreadCreateFn>(libc::dlsym(
             libc::RTLD_NEXT,

@@ -8,8 +8,8 @@ use super::gate::real_syscall;
 use std::fmt::Write;
 
 /// The text log is written to descriptor 0 (standard input), which the parent process opens for
-/// writing. Passing the log's path to this process instead would make the memory layout depend on
-/// the path's length.
+/// writing. Passing the log's path to this process instead would make the memory layout, and so the
+/// run, depend on the path's length.
 pub const TRACE_FD: usize = 0;
 const BUFFER_BYTES: usize = 1 << 16;
 const LINE_BYTES_MAX: usize = 2048;

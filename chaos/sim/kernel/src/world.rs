@@ -1,6 +1,6 @@
-//! The global state of the simulated world, and access to it.
+//! The simulation's global state (`World`), and access to it.
 //!
-//! Only one thread runs at a time, so no lock is needed; [`borrow_world`] asserts that the world is
+//! Only one thread runs at a time, so no lock is needed; [`borrow_world`] asserts that the state is
 //! not borrowed twice.
 
 use super::descriptors::Descriptors;
@@ -54,7 +54,8 @@ pub struct Clock {
     pub wall_offset_ns: i64,
     /// Nanoseconds by which this clock advances per 1024 ns of world time; 1024 means no drift.
     pub rate: u64,
-    /// World time and clock reading at the last change of rate.
+    /// The world time at which `rate` last changed, and this clock's reading at that time, in
+    /// nanoseconds.
     pub last_rate_change: (u64, u64),
 }
 

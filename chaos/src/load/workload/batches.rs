@@ -10,8 +10,8 @@ use tenfour_client::native::{GetItem, Range};
 use tokio::time::timeout;
 
 const BATCH_KEYS_MAX: usize = 6;
-/// Each value gets one of these size limits at random. Most values are small enough to be sent
-/// together, and a few need a separate PUT.
+/// Each value gets one of these size limits at random. Most values are small enough to travel in
+/// the batch request; the client sends the few larger ones as separate PUTs.
 const VALUE_SIZE_LIMITS: [u64; 4] = [4 << 10, 4 << 10, 64 << 10, 512 << 10];
 const TIMEOUT_REASON: &str = "the batch timed out";
 

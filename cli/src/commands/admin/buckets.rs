@@ -85,7 +85,8 @@ pub(crate) async fn create_bucket(
     .await
     .map_err(rejection_to_error)?;
     let (name, owner, created_ms) = (name.clone(), owner_id, now_ms());
-    // Prefer `CreateBucket`, which every cluster feature level supports.
+    // Use `CreateBucket` when there are no settings, because `CreateBucketWithSettings` requires a
+    // higher cluster feature level.
     let command = match settings == BucketSettings::default() {
         true => ClusterCommand::CreateBucket {
             name,
@@ -171,8 +172,9 @@ fn display_name(config: &Config, access_key: &str) -> String {
     tenfour_access::directory::escape_unprintable(name).into_owned()
 }
 
-/// Returns the credentials and owner id of the user with this access key or name, or of the root
-/// user if `name_or_key` is `None`.
+/// Resolves a user name or access key, or the root user if `name_or_key` is `None`. Returns the
+/// user's credentials, preferring an enabled access key, and the id under which the user owns
+/// buckets.
 fn resolve_owner<'a>(config: &'a Config, name_or_key: Option<&str>) -> Result<(&'a User, String)> {
     let Some(name_or_key) = name_or_key else {
         let root = root_user(config).context("the cluster has no root user")?;

@@ -1,4 +1,5 @@
-//! `tenfour admin check-policies`: lists the statements of stored policies that can never apply.
+//! `tenfour admin check-policies`: lists the statements in stored policies that can never match a
+//! request.
 
 use crate::commands::session::Session;
 use anyhow::Result;

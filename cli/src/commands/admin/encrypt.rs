@@ -24,7 +24,7 @@ pub struct EncryptArguments {
     /// Encrypt only objects whose keys have this prefix.
     #[arg(long, value_name = "PREFIX", default_value = "")]
     prefix: String,
-    /// Encrypt only objects after this key, to resume an earlier run.
+    /// Encrypt only objects whose keys sort after this one, to resume an earlier run.
     #[arg(long, value_name = "KEY")]
     after: Option<String>,
     /// Rate limit in bytes per second [default: unlimited].
@@ -37,7 +37,7 @@ pub struct EncryptArguments {
     master_keys: MasterKeyArguments,
 }
 
-/// Encrypts the bucket, showing progress.
+/// Encrypts the bucket's unencrypted objects, showing progress.
 pub async fn run(session: &Session, arguments: EncryptArguments) -> Result<()> {
     let keys = arguments.master_keys.load(session)?;
     let mut last_progress = EncryptionProgress::default();

@@ -1,8 +1,8 @@
 //! `tenfour admin gateway`: lists gateways, and ends the leases of those that will not return.
 //!
-//! Deleted data is not reclaimed while any gateway might still read it, even an unresponsive one.
-//! The metadata service ends an unresponsive gateway's lease after `gateway_out_after_ms`. The
-//! `forget` subcommand ends it immediately.
+//! Each gateway holds a lease. While it does, deleted data that it might still be reading is not
+//! reclaimed, even if the gateway is unresponsive. The metadata service ends an unresponsive
+//! gateway's lease after `gateway_out_after_ms`. The `forget` subcommand ends it immediately.
 //!
 //! Ending a lease is safe even if the gateway is alive: its writes under the old lease are
 //! rejected, and it acquires a new lease.
@@ -21,8 +21,8 @@ use tenfour_report::units::format_elapsed;
 pub enum GatewayCommand {
     /// List the registered gateways, their state, and the time since each one's last heartbeat.
     List,
-    /// End the lease of a gateway that will not restart under the same name. Until then, data that
-    /// it might still read cannot be garbage collected.
+    /// End the lease of a gateway that will not restart under the same name. As long as the lease
+    /// exists, deleted data that the gateway might still read cannot be garbage collected.
     Forget {
         /// Gateway name, as shown by `list`.
         name: String,

@@ -47,14 +47,15 @@ async fn fetch_nodes_and_disks(session: &Session) -> Result<(Vec<Value>, Vec<Val
                 "capacity_bytes": disk["capacity_bytes"], "shards": disk["shards"], "directory": disk["folder"], "problem": disk["why"],
             })
         };
-        // Omit lost disks that have been replaced. Their nodes no longer report their health.
+        // Omit lost disks that have been replaced, which are recognised by their node no longer
+        // reporting their health.
         let is_current = |disk: &&Value| disk["state"] != "lost" || !disk["healthy"].is_null();
         let node_disks: Vec<Value> = node_disks
             .iter()
             .filter(is_current)
             .map(disk_json)
             .collect();
-        // The sizes are unknown, not zero, if the node has reported none.
+        // If the node has reported no sizes, the sum is `None` (unknown) instead of zero.
         let sum_disk_field = |field: &str| {
             node_disks
                 .iter()
@@ -119,8 +120,8 @@ pub(super) async fn list_disks(session: &Session) -> Result<()> {
         ("problem", "problem"),
     ];
     let disks = fetch_nodes_and_disks(session).await?.1;
-    // Nodes report a directory and a problem only for disks that are out of service. If there are
-    // none, omit those two columns.
+    // Nodes report a directory and a problem only for disks that are out of service. If no disk is,
+    // omit those two columns.
     let has_problems = disks.iter().any(|disk| !disk["problem"].is_null());
     let column_count = if has_problems {
         columns.len()
@@ -162,8 +163,8 @@ pub(super) async fn list_replicas(session: &Session) -> Result<()> {
             .replicas
             .iter()
             .find(|(_, replica)| replica.replica == id);
-        // An unreachable address can be attributed to a replica only if exactly one member and
-        // exactly one address did not respond.
+        // `status.unreachable` lists addresses without replica ids. An address can be matched to a
+        // replica only if exactly one member and exactly one address did not respond.
         let unreachable_address = status
             .unreachable
             .first()

@@ -32,7 +32,7 @@ struct Usage {
     bucket: String,
     /// `SSE-S3`, `SSE-KMS`, `SSE-C` or `none`.
     encryption: &'static str,
-    /// Key id, if the cluster or a key service holds the key.
+    /// Key id for SSE-S3 and SSE-KMS; `None` for SSE-C and unencrypted objects.
     key: Option<String>,
     objects: u64,
     noncurrent_versions: u64,

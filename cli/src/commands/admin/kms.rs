@@ -22,7 +22,7 @@ use tenfour_report::units::{Period, format_age_since};
 /// Default waiting period before a key is deleted, the same as in AWS KMS.
 const DEFAULT_DELETION_DELAY: Period = Period(Duration::from_hours(30 * 24));
 
-/// Options that locate the master keys.
+/// Options that locate the master keys, which encrypt (seal) the cluster's encryption keys.
 #[derive(clap::Args, Clone, Debug)]
 pub struct MasterKeyArguments {
     /// File with the master keys [default: the file in the cluster's directory, or the one named in
@@ -39,8 +39,8 @@ pub enum KmsCommand {
     /// Count the objects in each bucket by encryption key. Unencrypted objects are counted too.
     /// Scans all versions; uploads in progress are not counted.
     Usage(KeyUsageArguments),
-    /// Check that the master keys can unseal the cluster's keys and that the configured key
-    /// services respond; exit status 1 if not.
+    /// Check that the master keys can decrypt the cluster's encryption keys, and that the
+    /// configured external key services respond; exit status 1 if not.
     Status(MasterKeyArguments),
     /// Create a key for SSE-KMS.
     Create {
@@ -74,8 +74,8 @@ pub enum KmsCommand {
         #[command(flatten)]
         master_keys: MasterKeyArguments,
     },
-    /// Restrict a key. Using it with SSE-KMS then requires a policy that allows kms:GenerateDataKey
-    /// (to write) or kms:Decrypt (to read).
+    /// Require explicit permission to use a key. SSE-KMS requests with it then need a policy that
+    /// allows kms:GenerateDataKey (to write) or kms:Decrypt (to read).
     Restrict {
         /// Key id.
         id: String,
@@ -112,8 +112,8 @@ pub enum KmsCommand {
         #[command(flatten)]
         master_keys: MasterKeyArguments,
     },
-    /// Reseal all keys with the last master key in the master key file. Every gateway must already
-    /// have that master key.
+    /// Re-encrypt all of the cluster's keys with the last master key in the master key file. Every
+    /// gateway must already have that master key.
     Reseal(MasterKeyArguments),
 }
 
@@ -380,8 +380,8 @@ async fn schedule_key_deletion(
     Ok(())
 }
 
-/// Reseals all keys with the newest master key. Afterwards, a gateway without that master key
-/// cannot use any encryption key. This command cannot verify that every gateway has the master key.
+/// Re-encrypts (reseals) all keys with the newest master key. Afterwards, a gateway without that
+/// master key cannot use any encryption key. This command cannot verify that every gateway has it.
 async fn reseal(session: &Session, master_keys: &MasterKeys) -> Result<()> {
     let Some(new_master_key) = master_keys.iter().next_back() else {
         bail!("{}", KeyError::NoMasterKey)

@@ -1,8 +1,8 @@
 //! `tenfour admin lay-groups`: creates the placement groups of a new cluster.
 //!
-//! The groups span the nodes that have registered so far. Nodes that register later must be
-//! admitted explicitly. With a shared `cluster.toml`, the command first waits for every node that
-//! the file lists.
+//! The groups span the nodes that have registered so far. Nodes that register later hold no data
+//! until an operator admits them. With a shared `cluster.toml`, the command first waits for every
+//! node that the file lists.
 
 use crate::commands::session::{Session, noteln, outln};
 use anyhow::{Result, bail};
@@ -82,8 +82,8 @@ pub async fn run(session: &Session, requested_count: Option<u32>) -> Result<()> 
             );
         }
         // With a shared `cluster.toml`, deployment jobs may rerun this command, so existing groups
-        // are not an error. Without that file the command still fails, because existing scripts
-        // rely on that.
+        // are not an error. Without such a file they remain an error, because existing scripts rely
+        // on the failure.
         Err(ClusterRejection::PlacementGroupsExist) if !configured_nodes.is_empty() => {
             outln!(session, "placement groups already exist: {group_count}");
         }
@@ -104,7 +104,7 @@ pub async fn run(session: &Session, requested_count: Option<u32>) -> Result<()> 
 }
 
 /// Returns the nodes listed in a shared `cluster.toml`, with their host names. Returns an empty map
-/// for a single process's configuration file.
+/// if `path` configures only a single process.
 fn expected_nodes(path: &Path) -> Result<BTreeMap<NodeId, String>> {
     let table = read_table(path)?;
     if !SharedConfig::is_shared(&table) {

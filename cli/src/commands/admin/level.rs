@@ -9,8 +9,9 @@ use tenfour_report::level::to_text;
 /// Options of `tenfour admin level`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct LevelArguments {
-    /// Raise the feature level now to the highest that all processes support. Without this flag,
-    /// the level is raised automatically a minute after the last process of an older version stops.
+    /// Raise the feature level now, to the highest that all processes support. Without this flag,
+    /// the level is raised automatically one minute after the last process that runs an older
+    /// version has stopped.
     #[arg(long)]
     raise: bool,
 }

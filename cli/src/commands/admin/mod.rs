@@ -71,14 +71,15 @@ pub enum AdminCommand {
     /// Check whether a user may perform an action, and show the deciding statement; exit status 1
     /// if denied.
     Explain(ExplainArguments),
-    /// List the statements of stored policies that can never apply; exit status 1 if there are any.
+    /// List the statements in stored policies that can never match a request; exit status 1 if
+    /// there are any.
     CheckPolicies,
     /// Encrypt the unencrypted objects of a bucket while it stays online.
     ///
     /// Current and noncurrent versions are encrypted in place. Version ids, ETags, Last-Modified,
     /// metadata, tags, ACLs and object locks stay as they are, and no events are sent.
     Encrypt(EncryptArguments),
-    /// Show how far the replication of buckets is behind, and retry what has failed.
+    /// Show each bucket's replication backlog, and retry failed replications.
     #[command(subcommand)]
     Replication(replication::ReplicationCommand),
     /// Set, remove and show quotas of buckets and users.
@@ -86,13 +87,14 @@ pub enum AdminCommand {
     Quota(QuotaCommand),
     /// Show how many objects and bytes each bucket holds.
     Usage(UsageArguments),
-    /// List, add, drain, replace and remove nodes, or return one that was marked out.
+    /// List, add, drain, replace and remove nodes, or put a node that was marked out back into
+    /// service.
     #[command(subcommand)]
     Node(NodeCommand),
     /// List disks.
     #[command(subcommand)]
     Disk(inventory::DiskCommand),
-    /// List gateways, or end the lease of one that will not return.
+    /// List gateways, or end the lease of one that is permanently gone.
     #[command(subcommand)]
     Gateway(GatewayCommand),
     /// Create, rotate, disable and delete the cluster's encryption keys, and change the master key.
@@ -109,17 +111,18 @@ pub enum AdminCommand {
     Collect(CollectCommand),
     /// Show or change how fast shards move when the cluster grows or shrinks.
     Rebalance {
-        /// Maximum number of placement group slots (shard positions) that move concurrently.
+        /// Maximum number of placement group slots that move concurrently. A slot is one shard
+        /// position of a placement group.
         #[arg(long, value_name = "N", conflicts_with_all = ["pause", "resume"])]
         slots: Option<u32>,
         /// Maximum rate at which each node reads shards to move them, in bytes per second.
         /// Overrides the node's `rebalance_bandwidth`; 0 means unlimited.
         #[arg(long, value_name = "SIZE")]
         bandwidth: Option<ByteSize>,
-        /// Do not start any new slot moves.
+        /// Pause rebalancing: start no new moves.
         #[arg(long, conflicts_with = "resume")]
         pause: bool,
-        /// Resume rebalancing with the default settings.
+        /// Resume rebalancing, and reset --slots and --bandwidth to their defaults.
         #[arg(long)]
         resume: bool,
     },
@@ -137,15 +140,18 @@ pub enum AdminCommand {
     /// Show which replicas host each metadata group, or move a group to another replica, while the
     /// cluster stays online.
     MoveGroup(MoveGroupArguments),
-    /// Show the shape of stripes, or set how many node losses a small cluster survives.
+    /// Show the data and parity shard counts of stripes, or set how many node losses a small
+    /// cluster survives.
     ///
-    /// A small cluster shortens its stripes: three nodes write 8+4 instead of 10+4. Gateways copy
-    /// objects in wider stripes into new ones in the background, while all nodes are up and a fifth
-    /// of the space is free. The old stripes are counted until the next metadata backup releases
-    /// them. Nothing is copied if the metadata is backed up only by hand. Objects encrypted with a
-    /// client's key (SSE-C) have to be copied by their owners.
+    /// A small cluster shortens its stripes: three nodes write 8+4 instead of 10+4. Gateways
+    /// rewrite objects that are stored in wider stripes in the background, as long as all nodes are
+    /// up and a fifth of the space is free. The old stripes still appear in the counts until the
+    /// next metadata backup lets them be freed, so nothing is rewritten if automatic metadata
+    /// backups are disabled. Objects encrypted with a client's key (SSE-C) must be copied by their
+    /// owners.
     Stripes(stripes::StripesArguments),
-    /// Show what a cluster upgrade is waiting for, or finish it.
+    /// Show the cluster's feature level and the processes that an upgrade is waiting for, or raise
+    /// the level.
     Level(LevelArguments),
     /// Back up the metadata now, in addition to the gateways' automatic backups.
     BackupMetadata {
@@ -162,7 +168,7 @@ pub enum AdminCommand {
         #[arg(long)]
         no_wait: bool,
     },
-    /// Ask the nodes to read and verify every shard of every stripe; exit status 1 when one is
+    /// Ask the nodes to read and verify every shard of every stripe; exit status 1 if any shard is
     /// missing or damaged.
     Verify {
         /// Transport to the nodes: auto, verbs, shm or tcp.

@@ -1,5 +1,5 @@
-//! `tenfour admin move-group`: shows which replicas host each metadata group, and moves groups
-//! between replicas online.
+//! `tenfour admin move-group`: shows which replicas (metadata server processes) host each metadata
+//! group, and moves groups between replicas while the cluster stays online.
 //!
 //! Group 0, the cluster configuration group, runs on every replica and cannot be moved.
 
@@ -35,7 +35,8 @@ pub struct MoveGroupArguments {
     /// Cancel the move in progress.
     #[arg(long, conflicts_with = "group")]
     cancel: bool,
-    /// Whether groups move automatically to replicas that host fewer groups.
+    /// Enable or disable automatic balancing, which moves groups to the replicas that host the
+    /// fewest.
     #[arg(long, value_name = "on|off", value_parser = ["on", "off"], conflicts_with_all = ["group", "cancel"])]
     spread: Option<String>,
 }
@@ -193,7 +194,7 @@ fn print_groups(session: &Session, status: &MetadataStatus, locations: Option<&L
         .for_each(|moves| outln!(session, "{moves}"));
 }
 
-/// Waits until the group has moved.
+/// Waits until no move is in progress. Fails if the group did not end up on `destination_replica`.
 async fn wait_for_move(
     session: &Session,
     metadata: &Metadata,
@@ -227,8 +228,8 @@ fn check_moved(locations: &Locations, group: MetaGroupId, destination_replica: u
     Ok(())
 }
 
-/// Moves each group that `source_replica` hosts to the replica that hosts the fewest groups. A
-/// group is not moved if all other replicas already host it.
+/// Moves every group off `source_replica`, one at a time, each to the responding replica that hosts
+/// the fewest groups. A group is not moved if all other responding replicas already host it.
 pub(super) async fn evacuate(
     session: &Session,
     metadata: &Metadata,

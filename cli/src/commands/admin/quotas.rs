@@ -21,8 +21,8 @@ use tokio::time::{Instant, sleep};
 /// Maximum number of attempts to update a user's quota. An attempt fails if users or policies
 /// change at the same time.
 const ATTEMPTS_MAX: usize = 10;
-/// Maximum time to wait for the metadata groups to finish their initial usage count. This is long
-/// enough for a new, empty cluster.
+/// Maximum time to wait for the metadata groups to finish their initial usage count. This is enough
+/// for a new, empty cluster, but not for a large one that has just been upgraded.
 const USAGE_COUNT_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -62,7 +62,7 @@ pub enum QuotaCommand {
         /// The bucket or user that the quota applies to.
         #[command(flatten)]
         subject: QuotaSubject,
-        /// Maximum size, such as 10TiB, or `none` for no limit.
+        /// Maximum total size of the objects, such as 10TiB, or `none` for no limit.
         #[arg(long, value_name = "SIZE")]
         bytes: Option<Limit<ByteSize>>,
         /// Maximum number of objects, counting all versions.
@@ -216,8 +216,8 @@ async fn change_user_quota(
     )
 }
 
-/// Returns a user's owner id. A user's quota is stored under this id, so that it applies to all of
-/// the user's keys.
+/// Returns the id under which a user owns buckets. The user's quota is stored under this id, so
+/// that it applies to all of the user's access keys.
 fn owner_id(config: &Config, user: &str) -> Result<String> {
     let access_key = &super::user_names::any_access_key(config, user)?;
     directory(config)

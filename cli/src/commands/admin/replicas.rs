@@ -1,9 +1,8 @@
 //! `tenfour admin replica`: adds, replaces and removes metadata replicas.
 //!
 //! A new replica catches up as a learner before it votes. In a replacement, a single membership
-//! change promotes the new replica and removes the old one. At every moment, fault tolerance
-//! therefore equals that of either the old or the new membership. Every command can be rerun after
-//! an interruption.
+//! change promotes the new replica and removes the old one, so fault tolerance is always that of
+//! either the old or the new membership. Every command can be rerun after an interruption.
 
 use super::move_group;
 use crate::commands::session::{Session, outln};
@@ -21,8 +20,8 @@ pub enum ReplicaCommand {
     Add {
         /// Address or host name that the new replica listens on.
         address: HostPort,
-        /// Add a non-voting replica that hosts only the metadata groups that are moved to it. Such
-        /// replicas add capacity, but not fault tolerance.
+        /// Add a replica that does not vote in group 0, and hosts only the metadata groups that are
+        /// moved to it. Such replicas add capacity, but not fault tolerance.
         #[arg(long)]
         learner: bool,
     },
@@ -37,7 +36,7 @@ pub enum ReplicaCommand {
     Remove {
         /// Replica id.
         replica: u64,
-        /// Proceed even if the metadata will survive fewer replica losses.
+        /// Proceed even if the metadata service will then tolerate fewer replica failures.
         #[arg(long)]
         force: bool,
     },
@@ -92,16 +91,17 @@ pub(super) async fn run(session: &Session, command: ReplicaCommand) -> Result<()
                 .replica_id_at(address.clone())
                 .await
                 .with_context(|| no_replica_message(&address))?;
-            // Check all members, not only voters, because a replica that has not rejoined since a
-            // restore is a learner. Skip the check if `new_replica` is already a voter: this may be
-            // a rerun after an interruption, so `old_replica` may already have left.
+            // `old_replica` need not be a voter: after a restore, a replica is a learner until it
+            // has rejoined. Skip the check if `new_replica` is already a voter: this may be a rerun
+            // after an interruption, so `old_replica` may already have left.
             if !is_member(&status, old_replica) && !voters.contains(&new_replica) {
                 bail!("{}", unknown_replica_message(old_replica, &voters));
             }
             let remaining_voters = voters.iter().copied().filter(|voter| *voter != old_replica);
             let new_voters: BTreeSet<u64> = remaining_voters.chain([new_replica]).collect();
-            // Compare fault tolerance rather than voter counts: an interrupted change leaves both
-            // replicas voting, so there is one extra voter.
+            // Reject a replacement by an existing voter if it would lower fault tolerance.
+            // Comparing voter counts would also reject the rerun of an interrupted replacement,
+            // which leaves both replicas voting.
             if new_replica == old_replica
                 || tolerated_losses(new_voters.len()) < tolerated_losses(voters.len())
             {

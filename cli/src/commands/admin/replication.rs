@@ -1,4 +1,5 @@
-//! `tenfour admin replication`: shows the replication queues, and sends versions again.
+//! `tenfour admin replication`: shows the bucket replication queues, and requeues object versions
+//! for replication.
 
 use crate::commands::session::{Session, outln};
 use anyhow::{Context, Result, bail};
@@ -34,9 +35,11 @@ pub enum ReplicationCommand {
         #[arg(value_parser = BucketName::new)]
         bucket: BucketName,
     },
-    /// Check every version that the rules select, and send those that the destination lacks.
+    /// Check every object version that matches the bucket's replication rules, and send those that
+    /// the destination lacks.
     ///
-    /// Includes versions that are older than the rules. Use it after the destination has lost data.
+    /// Includes versions that were stored before the rules were created. Use it after the
+    /// destination has lost data.
     Resync {
         /// Source bucket.
         #[arg(value_parser = BucketName::new)]
@@ -120,7 +123,7 @@ async fn show_status(session: &Session, metadata: &Metadata) -> Result<()> {
     Ok(())
 }
 
-/// Reads a bucket's failed tasks, one metadata group after another.
+/// Pages through a bucket's failed replication tasks, one metadata group after another.
 struct FailurePages<'a> {
     metadata: &'a Metadata,
     bucket: BucketId,

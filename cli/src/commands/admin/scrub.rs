@@ -1,7 +1,7 @@
 //! `tenfour admin scrub`: makes every node verify all its shards now.
 //!
 //! The request is stored in the cluster configuration group (group 0), so it survives a leader
-//! change, and a node that is down scrubs when it returns.
+//! change. A node that is down starts its scrub when it comes back up.
 
 use crate::commands::session::{Session, outln};
 use anyhow::{Result, bail};
@@ -74,7 +74,8 @@ pub async fn run(session: &Session, should_wait: bool) -> Result<()> {
     }
 }
 
-/// Waits until every node that is up has completed scrub `scrub_id`.
+/// Waits until every node that is up has completed scrub `scrub_id`. Returns the scrub counters,
+/// summed over all nodes.
 async fn wait_for_scrub(
     session: &Session,
     metadata: &Metadata,

@@ -29,7 +29,7 @@ pub struct SplitGroupArguments {
     #[arg(long, conflicts_with = "group")]
     cancel: bool,
     /// Automatically split any group with more than this many objects; 0 disables automatic splits.
-    /// A new cluster uses 20 million.
+    /// The default for a new cluster is 20 million.
     #[arg(id = "above", long = "above", value_name = "OBJECTS", conflicts_with_all = ["group", "cancel"])]
     max_objects: Option<u64>,
 }

@@ -1,5 +1,6 @@
 //! `tenfour admin stripes`: shows how many data shards new stripes have, or sets how many node
-//! losses they must survive. A small cluster meets that goal by using fewer data shards per stripe.
+//! losses they must survive. A cluster with few nodes achieves this by using fewer data shards per
+//! stripe.
 
 use super::commit_cluster_command;
 use crate::commands::session::{Session, outln};
@@ -12,8 +13,9 @@ use tenfour_report::shapes::Shapes;
 /// Options of `tenfour admin stripes`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct StripesArguments {
-    /// Shorten stripes to survive the loss of this many nodes: 1 (the default) or 2. Surviving 2
-    /// takes more space in clusters of three to six nodes, and makes no difference in others.
+    /// Number of node losses that new stripes must survive: 1 (the default) or 2. Small clusters
+    /// use fewer data shards per stripe to achieve this. 2 takes more space in clusters of three to
+    /// six nodes, and makes no difference in others.
     #[arg(id = "survive", long = "survive", value_name = "NODES", value_parser = clap::value_parser!(u8).range(1..=i64::from(NODE_LOSSES_MAX)))]
     node_losses: Option<u8>,
 }

@@ -19,7 +19,7 @@ const ID_DIGITS: usize = 16;
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum TokenCommand {
     /// Create a token and print it. Keep it secret: any machine that joins with it receives the
-    /// cluster key. Through a gateway, only root may do this.
+    /// cluster key. When run through a gateway, this command requires root's access key.
     Create {
         /// How long the token is valid.
         #[arg(long = "for", value_name = "TIME", default_value_t = DEFAULT_LIFETIME)]

@@ -51,8 +51,9 @@ pub enum UserCommand {
     Add {
         /// Display name of the user.
         name: String,
-        /// The access key; generated if omitted. With this option the name need not be unique: each
-        /// access key is a separate user with its own buckets.
+        /// The access key; generated if omitted. If you specify one, the name need not be unique:
+        /// users with the same name but different access keys are separate, and each has its own
+        /// buckets.
         #[arg(long)]
         access_key: Option<String>,
         /// The user's secret key.
@@ -61,7 +62,7 @@ pub enum UserCommand {
     },
     /// List the users.
     List,
-    /// Replace the secret key of a user or of root. The old key is rejected from now on; the user
+    /// Replace the secret key of a user or of root. The old secret key stops working; the user
     /// keeps its buckets.
     RotateSecret {
         /// The user's name or access key. The access key does not change.
@@ -142,9 +143,9 @@ async fn add(
     let metadata = session.metadata().await?;
     commit_identity_change(&metadata, |config| {
         check_can_add(config, &user, has_explicit_key)?;
-        // If a user with this name exists, persist that user's identity first, so that policies
-        // with this name keep referring to the existing user. Otherwise record the new user's
-        // creation time.
+        // If a user with this name already exists, store its IAM document first, so that policies
+        // that mention the name keep referring to that user and not to the new one. Otherwise store
+        // a document with the new user's creation time.
         let directory = directory(config);
         let persist_changes = directory.persist_user(&user.display_name).or_else(|_| {
             let key = Credential {
@@ -202,9 +203,10 @@ fn check_can_add(config: &Config, user: &User, has_explicit_key: bool) -> Result
     Ok(())
 }
 
-/// Builds a change from the current configuration and commits it. If the cluster feature level
-/// supports IAM, the commit is conditional on the identities' revision, and the change is rebuilt
-/// after a conflict.
+/// Builds a change from the current configuration and commits it. If the cluster's feature level
+/// supports IAM, the commit is rejected when another identity change came first, and the change is
+/// then rebuilt and retried. At lower levels, each access key is stored or removed with a separate,
+/// unconditional command.
 async fn commit_identity_change(
     metadata: &Metadata,
     build_change: impl Fn(&Config) -> Result<IdentityChange>,
@@ -334,8 +336,8 @@ async fn fetch_last_used_times(metadata: &Metadata, config: &Config) -> BTreeMap
     join_all(queries).await.into_iter().flatten().collect()
 }
 
-/// Fetches the time of last use of each key from one metadata group. Stops at the first error,
-/// because each query to a leaderless group would wait for the full timeout.
+/// Fetches the time of last use of each access key from one metadata group. Stops at the first
+/// error: if the group has no leader, every remaining query would also wait for the full timeout.
 async fn fetch_last_used_times_in_group(
     metadata: &Metadata,
     group: MetaGroupId,
@@ -389,7 +391,8 @@ async fn remove(name_or_key: &str, session: &Session) -> Result<()> {
         let key_owner_name = directory
             .user_for_key(access_key)
             .map(|user| user.entity.name.as_str());
-        // The lookup by name ignores case, so it may find a different user.
+        // Looking up a user by name ignores case, so it may find another user than the one who
+        // holds the key. In that case, remove only the access key.
         let name_resolves_to_key_owner = |name: &&str| {
             directory
                 .user(name)

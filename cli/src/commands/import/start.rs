@@ -27,8 +27,9 @@ const DEFAULT_CONCURRENCY: u16 = 32;
 /// Options of `tenfour import start`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct StartArguments {
-    /// The source: REMOTE/BUCKET, or the URL of a bucket at a remote. Without a bucket, the name is
-    /// that of --bucket. Add the remote first, with `tenfour remote add`.
+    /// The source: REMOTE/BUCKET, or the URL of a bucket on a configured remote. If BUCKET is
+    /// omitted, the name given by --bucket is used. Add the remote first, with `tenfour remote
+    /// add`.
     #[arg(long, value_name = "URL")]
     from: String,
     /// The bucket in this cluster. It is created if it does not exist.
@@ -40,11 +41,11 @@ pub struct StartArguments {
     /// Rate limit of the background copy in bytes per second; 0 is unlimited [default: 0].
     #[arg(long, value_name = "SIZE")]
     bandwidth: Option<ByteSize>,
-    /// Number of keys that are copied at once [default: 32].
+    /// Number of keys that are copied concurrently [default: 32].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=256))]
     concurrency: Option<u16>,
-    /// Accept objects whose ETag is not their MD5, as in some stores. Unless they have a checksum,
-    /// they are verified by a second read.
+    /// Accept objects whose ETag is not the MD5 of their data, as some stores produce. Such objects
+    /// are verified by their checksum or, if they have none, by reading them a second time.
     #[arg(long)]
     opaque_etags: bool,
     #[command(flatten)]
@@ -89,7 +90,8 @@ async fn start(session: &Session, gateway: &Gateway, arguments: &StartArguments)
     };
     let cancelled_settings =
         existing_bucket.and_then(|bucket| ImportSettings::cancelled(&config, bucket.id));
-    // The progress of a cancelled import is still stored, and only a later pass replaces it.
+    // A cancelled import leaves its progress record behind, and only a higher pass number can
+    // replace that record.
     let first_pass = cancelled_settings
         .as_ref()
         .map_or(0, |settings| settings.pass + 1);
@@ -180,8 +182,8 @@ async fn start(session: &Session, gateway: &Gateway, arguments: &StartArguments)
     Ok(())
 }
 
-/// Returns the remote and the bucket that `--from` names. A URL never adds an address: it only
-/// selects a remote.
+/// Returns the remote and the bucket that `--from` names. A URL only selects among the configured
+/// remotes, so it cannot make the cluster contact a new address.
 fn resolve_source(
     config: &Config,
     from: &str,
@@ -219,7 +221,8 @@ fn resolve_source(
     Ok((remote, bucket.to_owned()))
 }
 
-/// Checks that the source can be listed. Returns whether it has versions.
+/// Checks that the source bucket can be listed, and is not the destination bucket `target` itself.
+/// Returns whether the source is versioned.
 async fn probe(source: S3Bucket<'_>, target: Option<&Bucket>) -> Result<bool> {
     if let Some(target) = target {
         let request = source.client.request(Method::GET, source.name, "");
@@ -244,7 +247,8 @@ async fn probe(source: S3Bucket<'_>, target: Option<&Bucket>) -> Result<bool> {
     Ok(with_versions)
 }
 
-/// Copies the settings through an S3 server that listens on loopback for the duration of the call.
+/// Copies the source bucket's settings to the bucket `name`. The settings are applied as S3
+/// requests, through a temporary S3 server on loopback.
 async fn import_settings(
     gateway: &Gateway,
     source: S3Bucket<'_>,

@@ -10,8 +10,8 @@ use tenfour_report::units::ByteSize;
 use tenfour_types::HostPort;
 use toml::{Table, Value};
 
-/// Exclusive upper bound of host ids. It is also the number of disk ids per host: the disks of host
-/// 7 are numbered from 7000.
+/// Exclusive upper bound of host ids. It is also the number of disk ids per host: host 7 has the
+/// disk ids 7000 to 7999.
 const HOST_ID_LIMIT: u32 = 1000;
 
 /// The requested configuration of the joining machine.
@@ -105,7 +105,7 @@ pub fn assign(
             |shared_config| shared_config.host_ids().collect(),
         );
     joined_host_sections.retain(|id, _| !ids_in_base_config.contains(id));
-    // An interrupted join resumes with the same id.
+    // If an earlier join under this name was interrupted, reuse its host id.
     let resumed_entry = joined_host_sections
         .iter()
         .find(|(id, section)| !used_ids.contains(**id) && has_name(section, &options.name));
@@ -183,8 +183,8 @@ pub fn assign(
     })
 }
 
-/// Rejects a host name that another machine is already joining under. Otherwise both machines would
-/// get the same host id, and thus the same disk ids.
+/// Fails if a machine at another address is already joining under the same host name. Otherwise
+/// both machines would get the same host id, and thus the same disk ids.
 fn reject_duplicate_name(
     joined_host_sections: &BTreeMap<u32, String>,
     used_ids: &UsedIds,

@@ -12,8 +12,8 @@ use tenfour_daemon::mounts::{is_mount_point, require_mounted};
 use tenfour_daemon::process::check_capacity;
 use tenfour_types::HostPort;
 
-/// Returns the bundle's `cluster.toml`, with paths under the source host's configuration directory
-/// rewritten to be under `config_dir`.
+/// Returns the text of the bundle's `cluster.toml`. Paths under the configuration directory of the
+/// host that sent the bundle are rewritten to be under `config_dir`.
 pub fn relocate_config(bundle: &JoinBundle, config_dir: &Path) -> String {
     let (source_dir, destination_dir) = (bundle.config_dir.display(), config_dir.display());
     let mut text = bundle.file.clone();
@@ -77,9 +77,9 @@ pub fn check_no_conflicts(
 
 /// Checks all of a node's disks, then creates the disk directories that are missing.
 ///
-/// `tenfour join` usually runs as root, so it could write into a mount point whose disk is not
-/// mounted. To prevent this, a directory is created only if its parent is an active mount point or
-/// `config_dir`. Anywhere else, the operator has to create it.
+/// `tenfour join` usually runs as root, so nothing would stop it from creating a directory on the
+/// root file system when a disk is not mounted. A directory is therefore created only if its parent
+/// is an active mount point or `config_dir`. Anywhere else, the operator has to create it.
 pub fn create_disk_dirs(node_config: &NodeFile, config_dir: &Path) -> Result<()> {
     let mut missing_dirs = Vec::new();
     for disk in &node_config.disks {

@@ -51,10 +51,12 @@ pub struct JoinArguments {
     /// otherwise a node; with --replace, a metadata replica].
     #[arg(long, value_name = "ROLES", value_delimiter = ',', value_parser = ROLES)]
     roles: Vec<String>,
-    /// Disk directories, such as '/mnt/disk-{1...12}/tenfour' [default: the same as on all nodes].
+    /// Disk directories, such as '/mnt/disk-{1...12}/tenfour' [default: the default for nodes in
+    /// cluster.toml].
     #[arg(long, value_name = "DIRS", value_delimiter = ',')]
     disks: Vec<String>,
-    /// Capacity to use on each disk, such as 18TiB [default: the same as on all nodes].
+    /// Capacity to use on each disk, such as 18TiB [default: the default for nodes in
+    /// cluster.toml].
     #[arg(long, value_name = "SIZE", value_parser = tenfour_daemon::config::parse_capacity)]
     capacity: Option<ByteSize>,
     /// The rack (failure domain) of this machine.
@@ -235,7 +237,7 @@ impl Output {
     }
 }
 
-/// Starts the processes with `--start`; otherwise prints the commands to do so.
+/// If `--start` was given, starts the processes. Otherwise prints the commands that start them.
 fn start_or_print_commands(
     output: &mut Output,
     arguments: &JoinArguments,

@@ -14,7 +14,7 @@ use std::path::PathBuf;
 /// Arguments that the CLI handles locally and does not send to the gateway.
 const CLIENT_ARGUMENTS: [&str; 2] = ["once", "watch"];
 
-/// Returns the definitions of all operations.
+/// Returns the clap definition of all operations, the commands that the admin API can run.
 pub(super) fn definitions() -> Command {
     ignore_environment(Operation::augment_subcommands(Command::new("tenfour")))
 }
@@ -27,8 +27,9 @@ fn ignore_environment(command: Command) -> Command {
         .mut_subcommands(ignore_environment)
 }
 
-/// Whether the argument refers to local resources: a path or the fabric. The admin API rejects
-/// these arguments, so that a caller cannot make a gateway read the gateway host's files.
+/// Whether the argument refers to a resource of the machine that runs the command: a path, or the
+/// network transport (`--fabric`). The admin API rejects these arguments, so that a caller cannot
+/// make a gateway read the gateway host's files.
 fn refers_to_local_resource(argument: &Arg) -> bool {
     argument.get_id() == "fabric"
         || argument.get_value_parser().type_id() == TypeId::of::<PathBuf>()

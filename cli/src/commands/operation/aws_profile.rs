@@ -1,5 +1,5 @@
 //! Loads credentials, an endpoint and CA certificates from the same places as the AWS CLI: the
-//! environment, and in `~/.aws/credentials` and `~/.aws/config`.
+//! environment, `~/.aws/credentials` and `~/.aws/config`.
 
 use anyhow::{Context, Result, bail};
 use std::collections::BTreeMap;
@@ -87,7 +87,8 @@ impl AwsSettings {
     }
 }
 
-/// Returns a profile's options, without those that are nested below a service such as `s3 =`.
+/// Parses the options of `profile` from the text of an AWS config or credentials file. Skips
+/// options that are nested below a service, such as `s3 =`.
 fn profile_options(text: &str, profile: &str) -> BTreeMap<String, String> {
     let (mut options, mut is_in_profile, mut is_in_service_subsection) =
         (BTreeMap::new(), false, false);

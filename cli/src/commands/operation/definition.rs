@@ -1,5 +1,6 @@
-//! Command-line definitions of the operations: `status`, `top` and `admin`. The admin API is
-//! generated from the same definitions.
+//! Command-line definitions of the operations, the commands that act on a running cluster:
+//! `status`, `top`, `admin`, `import` and `remote`. The admin API is generated from the same
+//! definitions.
 
 use crate::commands::admin::{self, AdminCommand};
 use crate::commands::import::{self, ImportCommand};
@@ -19,9 +20,9 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 #[derive(clap::Args, Clone, Debug)]
 #[command(next_help_heading = "Cluster and output")]
 pub struct ConnectionArguments {
-    /// URL of a gateway, such as https://s3.example.com. Uses AWS credentials from the environment
-    /// or a profile instead of the cluster key [default: AWS_ENDPOINT_URL, if this machine has no
-    /// cluster].
+    /// Run the command through the gateway at this URL, such as https://s3.example.com.
+    /// Authenticates with AWS credentials from the environment or a profile, instead of the cluster
+    /// key [default: AWS_ENDPOINT_URL, if no cluster is configured on this machine].
     #[arg(
         long,
         visible_alias = "endpoint-url",
@@ -67,7 +68,8 @@ pub enum Operation {
         #[command(flatten)]
         connection: ConnectionArguments,
     },
-    /// Import buckets from another S3 store while clients already use them here.
+    /// Import buckets from another S3 store. Clients can use a bucket in this cluster while it is
+    /// being imported.
     Import {
         #[command(subcommand)]
         command: ImportCommand,
@@ -93,13 +95,13 @@ impl Operation {
         connection
     }
 
-    /// Whether this is `status --check`.
+    /// Whether this is `status --check` or `status --check-disks`.
     pub(super) fn is_check(&self) -> bool {
         matches!(self, Self::Status { arguments, .. } if arguments.required_tolerance().is_some())
     }
 
-    /// Whether this is disaster recovery, when no gateway works, or an import of users, which
-    /// reads a local file and can grant any right to buckets.
+    /// Whether the operation cannot run through a gateway. `admin restore-metadata` runs when no
+    /// gateway works. `import iam` reads a local file, and can grant any access to buckets.
     pub(super) fn needs_cluster_key(&self) -> bool {
         match self {
             Self::Admin { command, .. } => matches!(**command, AdminCommand::RestoreMetadata(_)),

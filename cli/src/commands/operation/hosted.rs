@@ -1,5 +1,5 @@
-//! Exposes `status`, `top` and the `admin` commands through a gateway's admin API. Defines each
-//! command's name, required IAM actions and OpenAPI description.
+//! Exposes the operations (`status`, `top`, `admin`, `import` and `remote`) through a gateway's
+//! admin API. Defines each command's name, required IAM actions and OpenAPI description.
 
 use super::arguments::{api_arguments, definitions, field_name, is_flag, is_list, to_words};
 use super::definition::{Operation, error_text};
@@ -117,7 +117,8 @@ impl std::fmt::Debug for HostedCommands {
     }
 }
 
-/// Returns the commands that run inside the gateway `host`.
+/// Returns the admin API's implementation of the commands, which runs them inside the gateway that
+/// `host` describes.
 pub fn hosted_commands(host: CommandHost) -> Arc<dyn Commands> {
     Arc::new(HostedCommands(Arc::new(host)))
 }

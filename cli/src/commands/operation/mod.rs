@@ -1,6 +1,6 @@
-//! Runs `status`, `top` or an `admin` command: in this process with the cluster key, or in a
-//! gateway through the admin API. Either way the same code runs, against a
-//! [`Session`].
+//! Runs an operation (`status`, `top`, `admin`, `import` or `remote`), either in this process with
+//! the cluster key, or in a gateway through the admin API. Both paths run the same code, which
+//! accesses the cluster through a [`Session`].
 
 mod arguments;
 mod aws_profile;
@@ -41,8 +41,8 @@ pub async fn run(operation: Operation, matches: &ArgMatches) -> Result<()> {
     let result = run_once_or_repeatedly(&operation, matches, &terminal).await;
     terminal.clear_progress();
     match result {
-        // Monitoring systems read the reason from standard output, so print it there even if the
-        // cluster was unreachable.
+        // Monitoring systems read the reason for a failed health check from standard output, so
+        // print the error there even if the cluster was unreachable.
         Err(error) if operation.is_check() && !error.is::<CheckFailed>() => {
             let (line, result) = check::describe(&Err(error));
             terminal.show(Event::Output(line));
@@ -92,9 +92,9 @@ enum ClusterRoute {
     Endpoint(String, AwsSettings),
 }
 
-/// Selects the cluster to run against. The order of precedence is: command-line options, a cluster
-/// on this machine, then an endpoint in the AWS settings. That endpoint comes last because it may
-/// be meant only for S3 clients.
+/// Selects how to reach the cluster. In order of precedence: command-line options, a cluster
+/// configured on this machine, and an endpoint in the AWS settings. The AWS endpoint comes last
+/// because it may be meant only for S3 clients.
 fn select_cluster(operation: &Operation) -> Result<ClusterRoute> {
     let ConnectionArguments {
         cluster,

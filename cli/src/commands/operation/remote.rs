@@ -56,7 +56,7 @@ impl RemoteCommand {
                 .with_context(|| format!("{} is not a tenfour gateway", self.endpoint))?
             {
                 Event::End(outcome) => {
-                    // Read to the end, so that the gateway logs a complete response.
+                    // Read the response to its end, so that the gateway does not log it as aborted.
                     drop(lines.next_line().await);
                     return match outcome {
                         Outcome::Succeeded => Ok(()),

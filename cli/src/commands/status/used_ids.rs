@@ -8,8 +8,8 @@ use tenfour_metadata_client::{Metadata, MetadataError};
 
 /// First disk id of the range that the cluster assigns automatically.
 const FIRST_AUTO_ASSIGNED_ID: u32 = 1_000_000;
-/// First disk id of the range used for disks in a shared `cluster.toml`, whose ids are derived from
-/// their directory names.
+/// First disk id of the range for disks that are listed in a shared `cluster.toml`. Their ids are
+/// derived from the host id and the directory name.
 const FIRST_DIR_DERIVED_ID: u32 = 1000;
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -52,8 +52,9 @@ impl UsedIds {
             .then(|| self.nodes.last().map_or(1, |max_id| max_id + 1))
     }
 
-    /// Returns the next unused disk id. Prefers ids below `FIRST_DIR_DERIVED_ID` while any are
-    /// free.
+    /// Returns an unused disk id: one more than the highest used id below `FIRST_DIR_DERIVED_ID`
+    /// or, if that range is exhausted, below `FIRST_AUTO_ASSIGNED_ID`. Returns `None` if both are
+    /// exhausted, or if the removed ids are unknown.
     fn next_disk_id(&self) -> Option<u32> {
         let next_unused_id_below = |limit| {
             self.disks
@@ -68,7 +69,8 @@ impl UsedIds {
         (self.includes_removed_ids && next_id < FIRST_AUTO_ASSIGNED_ID).then_some(next_id)
     }
 
-    /// Formats the next free ids. Returns `None` while the cluster is being upgraded.
+    /// Formats the next free ids. Returns `None` if there is no free disk id, or during an upgrade,
+    /// when the removed ids are unknown.
     pub fn to_text(&self) -> Option<String> {
         let (node_id, disk_id) = (self.next_node_id()?, self.next_disk_id()?);
         Some(format!("next free ids: node {node_id}, disk {disk_id}"))

@@ -1,8 +1,8 @@
 //! `tenfour support`: creates a support bundle with logs, redacted configuration, cluster status,
 //! metrics, and the CPU usage of this host's processes.
 //!
-//! Every part is limited in size or collection time. If a part is unavailable, the bundle records
-//! why. No keys or object data are collected.
+//! Every part of the bundle is limited in size or collection time. If a part is unavailable, the
+//! bundle records why. No secret keys or object data are collected.
 
 mod archive;
 mod host;
@@ -97,7 +97,7 @@ impl Bundle {
         })
     }
 
-    /// Returns the table of contents, one line per member.
+    /// Returns the table of contents: one line per collected file, then one per missing file.
     fn table_of_contents(&self) -> String {
         let format_line = |member: &Member| {
             format!(
@@ -119,7 +119,7 @@ impl Bundle {
     }
 }
 
-/// Writes the bundle and prints its contents.
+/// Writes the bundle and prints its table of contents.
 pub async fn run(
     SupportArguments {
         cluster,
@@ -130,7 +130,8 @@ pub async fn run(
     let path =
         output.unwrap_or_else(|| format!("tenfour-support-{}.tar.gz", now_ms() / 1000).into());
     let cluster = cluster.resolve()?;
-    // A missing cluster is the only fatal error. Any other failure just omits a part of the bundle.
+    // Fail only if there is no cluster at all. Any other failure to collect data just omits a part
+    // of the bundle.
     if cluster.config.is_none() && !cluster.data.join("cluster.toml").exists() {
         bail!(
             "no cluster found in {}: pass its directory with --data, or a configuration file with \

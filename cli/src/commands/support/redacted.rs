@@ -6,8 +6,8 @@ use toml::{Table, Value};
 
 /// Placeholder for a redacted value.
 const REDACTED_PLACEHOLDER: &str = "HIDDEN";
-/// An option is secret if its name contains one of these words, unless its value is a file name or
-/// a size.
+/// An option is secret if its name contains one of these words. Exceptions are options whose name
+/// ends in `_file`, and values that are sizes, as in `rdma_token_memory`.
 const SECRET_OPTION_WORDS: [&str; 4] = ["secret", "password", "token", "access_key"];
 
 /// Hides secret options, and reduces URLs to their scheme and host.
@@ -41,8 +41,8 @@ fn is_size(text: &str) -> bool {
     text.ends_with("iB") && text.parse::<ByteSize>().is_ok()
 }
 
-/// Applies [`redact_url`] to a comma-separated list. Passwords and paths may contain commas, so a
-/// comma counts as a separator only if a URL follows it.
+/// Applies [`redact_url`] to each URL of a comma-separated list. Passwords and paths may contain
+/// commas, so a comma counts as a separator only if a URL follows it.
 fn redact_urls(text: &str) -> String {
     let mut urls = Vec::<String>::new();
     for part in text.split(',') {

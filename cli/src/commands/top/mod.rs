@@ -19,8 +19,8 @@ use tokio::time::{Instant, sleep};
 
 /// Minimum sampling interval. Nodes report their disk metrics only twice a second.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
-/// Maximum sampling interval. A gateway runs a limited number of commands at once, and `top` counts
-/// as one for the whole interval.
+/// Maximum sampling interval. A gateway runs only a limited number of admin commands concurrently,
+/// and `top` occupies one of those places for the whole interval.
 const INTERVAL_MAX: Duration = Duration::from_secs(600);
 
 /// Options of `tenfour top`.

@@ -28,7 +28,8 @@ pub(super) struct Sample {
 pub(super) struct Rates {
     /// Length of the interval, in seconds.
     pub(super) seconds: f64,
-    /// Names of the gateways on this machine.
+    /// Names of the gateways whose requests are included: those on this machine, or the one that
+    /// runs the command.
     pub(super) gateways: Vec<String>,
     pub(super) operations: Vec<OperationRate>,
     /// The slowest requests of the last one to two minutes.
@@ -45,17 +46,17 @@ pub(super) struct OperationRate {
     pub(super) operation: String,
     pub(super) per_second: f64,
     pub(super) errors_per_second: f64,
-    /// Time to the first byte of the response.
+    /// Median time to the first byte of the response.
     pub(super) first_byte_p50_seconds: Option<f64>,
     pub(super) first_byte_p99_seconds: Option<f64>,
-    /// Time to the last byte of the response.
+    /// 99th percentile of the time to the last byte of the response.
     pub(super) p99_seconds: Option<f64>,
     pub(super) received_bytes_per_second: f64,
     pub(super) sent_bytes_per_second: f64,
 }
 
-/// Rates of one disk. Mean latencies cover the interval or, if the disk was idle, the time since
-/// its node started.
+/// Rates and mean latencies of one disk. Each latency is the mean over the interval or, if the
+/// interval had no operation of that kind, over the time since the node started.
 #[derive(Debug, Serialize)]
 pub(super) struct DiskRate {
     pub(super) node: u32,
@@ -73,7 +74,7 @@ pub(super) struct DiskRate {
     pub(super) is_slow: bool,
 }
 
-/// Rates of one metadata replica. Means are computed as in `DiskRate`.
+/// Rates and mean latencies of one metadata replica. The means are computed as in `DiskRate`.
 #[derive(Debug, Serialize)]
 pub(super) struct ReplicaRate {
     pub(super) replica: u64,
@@ -159,7 +160,8 @@ fn counter_delta(before: u64, after: u64) -> u64 {
     after.checked_sub(before).unwrap_or(after)
 }
 
-/// Returns the mean latency over the interval, or the overall mean if the interval has no samples.
+/// Returns the mean latency over the interval. If no operation completed in the interval, returns
+/// the mean since the process started.
 fn mean_latency(before: Option<&HistogramSnapshot>, after: &HistogramSnapshot) -> Option<f64> {
     before
         .and_then(|before| after.since(before).mean())
@@ -254,7 +256,8 @@ fn replica_rates(
     rates
 }
 
-/// Returns the latency above which a disk or replica is slow. `latencies` must be sorted.
+/// Returns the latency above which a disk or replica counts as slow. `latencies` must be sorted in
+/// descending order.
 fn slow_threshold(latencies: &[f64]) -> f64 {
     let median = latencies.get(latencies.len() / 2).copied().unwrap_or(0.0);
     if latencies.len() < 2 {
@@ -322,7 +325,7 @@ mod tests {
             "the mean must cover only the interval"
         );
         assert!(rates.disks[1..].iter().all(|disk| !disk.is_slow));
-        // An idle interval falls back to the overall means.
+        // If the disks were idle during the interval, the means since startup are used.
         let rates = Rates::between(
             &sample(5, start, &later_flushes),
             &sample(10, start, &later_flushes),

@@ -137,7 +137,7 @@ fn unmounted_disk_is_reported_before_and_after_rebuild() {
     );
     assert_eq!(degraded_status["groups_at_full_width"], 0);
 
-    // Mark the disk as lost now, as the node would after ten minutes.
+    // Mark the disk as lost now, instead of waiting ten minutes for the node to do so.
     block_on(async {
         let metadata = connect(
             &cluster_section_of(&cluster.dir).expect("failed to read the cluster's configuration"),

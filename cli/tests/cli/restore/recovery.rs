@@ -121,8 +121,8 @@ impl Hosts {
         text
     }
 
-    /// Creates the placement groups and starts a gateway. Returns the gateway and a client with a
-    /// new bucket.
+    /// Creates the placement groups, starts a gateway and creates the bucket `kept`. Returns the
+    /// gateway and a client for that bucket.
     fn start_serving(&self) -> (ChildGuard, S3) {
         self.run_admin_expecting_success(&["lay-groups"]);
         let gateway = self.start("gateway", 3, TIMEOUT_SCALE);
@@ -159,8 +159,8 @@ fn restore_discovers_hosts_missing_from_config_file() {
             output_text(&join_output)
         );
     }
-    // The three nodes in the original file hold at most nine shards of a stripe, so a restore also
-    // needs the nodes that joined later.
+    // The three nodes in the original configuration file hold at most nine shards of a stripe, and
+    // reading it takes ten. A restore therefore also needs the nodes that joined later.
     let nodes = hosts.start_and_wait_until_ready("node", &[1, 2, 3, 4, 5]);
     let first_disk_dir = root_dir.join("1/disk-1");
     wait_until(
@@ -177,8 +177,8 @@ fn restore_discovers_hosts_missing_from_config_file() {
         "{}",
         output_text(&join_output)
     );
-    // With `replace_lost`, the new replica starts under the next free id, 7, which appears in no
-    // configuration file.
+    // Because `replace_lost` is set, the replica on host 6 starts under the next free replica id,
+    // 7, which appears in no configuration file.
     replicas.extend(hosts.start_and_wait_until_ready("meta", &[6]));
     let (gateway, client) = hosts.start_serving();
     block_on(eventually(async || client.put("old", object_body(3)).await));
@@ -344,8 +344,8 @@ fn restarted_processes_are_ready_only_when_caught_up() {
     }
     replicas.extend(hosts.start_and_wait_until_ready("meta", &[3]));
     nodes.extend(hosts.start_and_wait_until_ready("node", &[4]));
-    // Stop the next node and replica, as a rolling restart would. Reads now depend on the two
-    // restarted processes.
+    // Stop another node and another replica, as a rolling restart would. Reads now succeed only if
+    // the two restarted processes have caught up.
     drop((nodes.remove(0), replicas.remove(0)));
     for number in 6..12 {
         assert_eq!(

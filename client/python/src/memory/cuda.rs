@@ -3,7 +3,7 @@
 //! `__cuda_array_interface__`.
 //!
 //! The DLPack structures mirror `dlpack.h` 1.0. This module holds and reads a DLPack capsule, but
-//! never marks it as consumed. Dropping the capsule therefore releases its array.
+//! never marks it as consumed. The capsule's own destructor therefore releases the array.
 
 use super::OwnerRef;
 use pyo3::exceptions::{PyBufferError, PyTypeError};
@@ -19,7 +19,8 @@ const CUDA_DEVICE_TYPES: [i32; 2] = [2, 13];
 const READ_ONLY_FLAG: u64 = 1;
 const CAPSULE_NAME: &CStr = c"dltensor";
 const VERSIONED_CAPSULE_NAME: &CStr = c"dltensor_versioned";
-/// The CUDA stream to wait on if an array specifies no stream.
+/// The CUDA stream to wait on if an array specifies none. In DLPack and the CUDA Array Interface, 1
+/// is the legacy default stream.
 const DEFAULT_STREAM: u64 = 1;
 
 /// Mirrors `DLTensor` in `dlpack.h`.
@@ -78,7 +79,8 @@ unsafe impl CudaMemory for CudaArray {
 }
 
 impl CudaArray {
-    /// Accepts a contiguous CUDA array or a DLPack capsule; returns `None` for other objects.
+    /// Wraps a contiguous CUDA array or a DLPack capsule. Returns `None` if `object` is neither a
+    /// capsule nor a CUDA array.
     pub fn from_object(object: &Bound<'_, PyAny>) -> PyResult<Option<Self>> {
         if let Some(array) = Self::from_capsule(object)? {
             return Ok(Some(array));
@@ -107,19 +109,20 @@ impl CudaArray {
     /// Reads a DLPack capsule; returns `None` if `object` is not one.
     fn from_capsule(object: &Bound<'_, PyAny>) -> PyResult<Option<Self>> {
         let capsule_pointer = |name: &CStr| {
-            // SAFETY: a live object, checked to be a capsule of that name before its pointer is
-            // read.
+            // SAFETY: `object` is live, and its pointer is read only if it is a capsule named
+            // `name`.
             unsafe {
                 let is_capsule = ffi::PyCapsule_IsValid(object.as_ptr(), name.as_ptr()) != 0;
                 is_capsule.then(|| ffi::PyCapsule_GetPointer(object.as_ptr(), name.as_ptr()))
             }
         };
         let (tensor, is_writable) = if let Some(contents) = capsule_pointer(CAPSULE_NAME) {
-            // SAFETY: the contents of a capsule of that name start with this structure, and live as
-            // long as the capsule.
+            // SAFETY: a capsule named `dltensor` holds a structure that starts with a `Tensor`, and
+            // that lives as long as the capsule.
             (unsafe { &*contents.cast::<Tensor>() }, true)
         } else if let Some(contents) = capsule_pointer(VERSIONED_CAPSULE_NAME) {
-            // SAFETY: as above.
+            // SAFETY: a capsule named `dltensor_versioned` holds a `VersionedTensor` that lives as
+            // long as the capsule.
             let versioned_tensor = unsafe { &*contents.cast::<VersionedTensor>() };
             if versioned_tensor.major_version != 1 {
                 return Err(PyBufferError::new_err(format!(

@@ -20,8 +20,8 @@ use tenfour_types::native::{Operation, Refusal, Response, Retry, ToGateway};
 /// Initial buffer size for reading one item with its own request, when the item's size is not known
 /// yet.
 const GUESSED_ITEM_BYTES: usize = 512 << 10;
-/// Maximum number of size lookups for an item that does not fit in its buffer. More than one is
-/// needed if the object keeps being replaced.
+/// Maximum number of HEAD requests that look up the size of an item that does not fit in its
+/// buffer. More than one is needed if the object keeps being replaced.
 const SIZE_LOOKUPS_MAX: usize = 3;
 
 /// The state of one `get_many` call.
@@ -29,10 +29,11 @@ struct BatchReader<'a> {
     client: &'a Client,
     bucket: &'a str,
     items: &'a [GetItem],
-    /// The destination. `None` while the gateway may write to it, or if it was not recovered from a
-    /// broken connection.
+    /// The caller's destination buffer. `None` while it is granted to the gateway, or if it could
+    /// not be reclaimed after the connection broke.
     buffer: Option<Buffer>,
-    /// The end of the data in the buffer.
+    /// Number of bytes of item data at the start of `buffer`. The next item is placed at this
+    /// offset.
     filled_bytes: usize,
     /// Indexes of the items that must be read with one request each.
     individual_indexes: Vec<usize>,
@@ -82,8 +83,9 @@ impl Client {
         (reader.buffer, result.map(|()| reader.output))
     }
 
-    /// Reads one item into a new buffer of at most `max_bytes`. If the item is longer, returns its
-    /// length as the inner `Err`.
+    /// Reads one item into a new buffer of `buffer_bytes`. If the item does not fit, looks up its
+    /// length and retries with a larger buffer. If that length exceeds `max_bytes`, returns it as
+    /// the inner `Err`.
     async fn get_single_item(
         &self,
         bucket: &str,
@@ -93,7 +95,8 @@ impl Client {
         let options = item.options();
         let mut lookups_left = SIZE_LOOKUPS_MAX;
         loop {
-            // The caller may hold the whole pool, so do not wait for pool memory.
+            // The caller may hold the whole pool, so waiting for pool memory could deadlock. Fall
+            // back to the heap instead.
             let buffer = self.inner.domain.pool().try_lease(buffer_bytes.max(1));
             let buffer =
                 buffer.unwrap_or_else(|| self.adopt_bytes(vec![0; buffer_bytes.max(1)].into()));
@@ -134,8 +137,8 @@ impl BatchReader<'_> {
     /// retryable error.
     async fn read_as_batch(&mut self) -> Result<(), Error> {
         let mut attempts = RetryState::new(self.client, RetrySafety::ReadOnly);
-        // An invalid key might not fit in a message. Read such an item with its own request, which
-        // reports the error.
+        // A key that exceeds the maximum length might not fit in a batch message. Read such an item
+        // with its own request, which reports the invalid key.
         let (mut pending_indexes, invalid_key_indexes): (Vec<usize>, _) =
             (0..self.items.len()).partition(|index| self.items[*index].key.len() <= KEY_BYTES_MAX);
         self.individual_indexes = invalid_key_indexes;
@@ -156,8 +159,9 @@ impl BatchReader<'_> {
         Ok(())
     }
 
-    /// Sends one batch request for the items in `pending_indexes`. Leaves there the items that may
-    /// be retried, and returns the failure of one of them.
+    /// Sends one batch request for the items in `pending_indexes`, and keeps in that list only the
+    /// items that failed with a retryable error. Returns one of those failures, or `None` if there
+    /// were none. `Err` means that the whole request failed.
     async fn attempt_batch(
         &mut self,
         pending_indexes: &mut Vec<usize>,
@@ -203,7 +207,9 @@ impl BatchReader<'_> {
         self.client
             .record_transfer(is_caller_memory, &self.output.served, bytes);
         for (index, bytes) in oversized_items {
-            // The item may still fit if the buffer is larger than a grant, or other items failed.
+            // The gateway had no space for the item, but it may still fit: the buffer may be larger
+            // than `GRANT_BYTES_MAX`, or other items may have failed verification and left their
+            // space unused.
             if bytes <= self.free_bytes() as u64 {
                 self.individual_indexes.push(index);
             } else {
@@ -263,7 +269,8 @@ impl BatchReader<'_> {
         }));
         for items in messages {
             let message = ToGateway::ReadItems { id: call.id, items };
-            // After a failure the connection is broken, and the next event returns the buffer.
+            // A failed send means that the connection is broken. The loop below then receives
+            // `Event::Broken`, which returns the buffer.
             if call.send_followup(&message).await.is_err() {
                 break;
             }
@@ -294,8 +301,9 @@ impl BatchReader<'_> {
         }
     }
 
-    /// Verifies the data that the gateway wrote to `offset` for an item. Moves the data over any gap
-    /// that failed items have left before it, so that their retries find the space.
+    /// Verifies the data that the gateway wrote at `offset` for an item, and records the item. If
+    /// earlier items failed and left a gap, moves the data down to close it, so that their retries
+    /// have contiguous free space.
     async fn verify(
         &mut self,
         link: &Link,
@@ -319,7 +327,8 @@ impl BatchReader<'_> {
         Ok(self.record_item(got))
     }
 
-    /// Records an item whose data directly follows that of the items recorded before.
+    /// Advances `filled_bytes` past an item whose data is already at that offset, and returns the
+    /// item's result.
     fn record_item(&mut self, got: Got) -> GotItem {
         let offset = self.filled_bytes;
         self.filled_bytes += got.bytes;
@@ -340,8 +349,9 @@ impl BatchReader<'_> {
         }));
     }
 
-    /// Reads the remaining items with one request each, and copies them into the buffer. Long items
-    /// are read one at a time, which bounds the memory for the copies.
+    /// Reads the remaining items with one request each, and copies them into the buffer. Items
+    /// larger than `GUESSED_ITEM_BYTES` are read one at a time, which bounds the memory for
+    /// temporary buffers.
     async fn read_individually(&mut self) -> Result<(), Error> {
         let (client, bucket, items) = (self.client, self.bucket, self.items);
         let (outage, guessed_bytes) = (

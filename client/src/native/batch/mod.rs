@@ -49,7 +49,7 @@ impl GetItem {
     }
 }
 
-/// An item that was read. Its data is `buffer[offset..offset + bytes]`.
+/// The result of reading one batch item. Its data is `buffer[offset..offset + bytes]`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct GotItem {
@@ -64,7 +64,7 @@ pub struct GotItem {
 }
 
 impl GotItem {
-    /// Returns the position of the data in the buffer.
+    /// Returns the range of the buffer that holds the item's data.
     pub fn span(&self) -> std::ops::Range<usize> {
         self.offset..self.offset + self.bytes
     }
@@ -79,7 +79,7 @@ pub struct GotMany {
     /// Total size of the items that failed with the code [`BUFFER_TOO_SMALL`]. A second call for
     /// those items needs a buffer of this size.
     pub missing_bytes: u64,
-    /// The transports used.
+    /// The transports used: from client to gateway, and from gateway to nodes.
     pub served: Served,
 }
 
@@ -122,8 +122,8 @@ fn check_item_count(count: usize) -> Result<(), Error> {
 }
 
 impl Client {
-    /// Returns whether the link's gateway supports batches. The first call probes the gateway, and
-    /// the result is cached.
+    /// Returns whether the gateway on this connection supports batches. The first call probes the
+    /// gateway, and the result is cached with the connection.
     pub(super) async fn supports_batches(&self, link: &Arc<Link>) -> Result<bool, Failure> {
         let probe = || async {
             let request = object_request(PROBE_RESOURCE, "", Operation::Head(Read::default()));
@@ -138,8 +138,9 @@ impl Client {
     }
 }
 
-/// Records that one item's request ran out of retries without reaching a gateway. The batch's items
-/// that have not started then fail at once, instead of each waiting for its own retry timeout.
+/// Remembers the error of the first item that ran out of retries without reaching a gateway. Items
+/// of the batch that have not started then fail immediately with that error, instead of each
+/// waiting for its own retry timeout.
 #[derive(Default)]
 struct Outage(OnceLock<Error>);
 

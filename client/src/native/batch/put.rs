@@ -19,11 +19,13 @@ use tenfour_types::native::batch::{
 };
 use tenfour_types::native::{Operation, Response, ToGateway, TransferMode};
 
-/// Larger objects get stripes of their own, so sending them together gains nothing.
+/// Maximum size of an object that is sent in a batch. Larger objects get stripes of their own, so
+/// batching them gains nothing.
 const BATCHED_OBJECT_BYTES_MAX: usize = 256 << 10;
-/// Maximum encoded size of the items of one request. The limit allows for half-full messages:
-/// `split_into_messages` guarantees only that two consecutive messages together exceed the capacity
-/// of one.
+/// Maximum total encoded size of one request's item descriptors, without the bodies. It is about
+/// half the capacity of `ITEM_MESSAGES_MAX` messages, because `split_into_messages` may leave
+/// messages half empty: it guarantees only that two consecutive messages together hold more than
+/// one message's capacity.
 const REQUEST_ITEM_BYTES_MAX: usize = (ITEM_MESSAGES_MAX / 2 - 1) * ITEM_BYTES_PER_MESSAGE_MAX;
 /// Maximum number of `PutMany` requests in flight for one call.
 const REQUESTS_MAX: usize = 4;
@@ -118,8 +120,9 @@ impl Client {
         }
     }
 
-    /// Sends one request, and returns the results by item index. Returns no results if the pool has
-    /// no space for the bodies.
+    /// Sends one `PutMany` request, and returns each item's index and result. If the pool has no
+    /// space for the bodies, sends nothing and returns an empty list; the caller then stores the
+    /// items with single PUTs.
     async fn put_as_batch(
         &self,
         link: &Arc<Link>,
@@ -163,7 +166,8 @@ impl Client {
         };
         let mut call = link.register_call(RequestGrants::default()).await?;
         call.send(object_request(bucket, "", operation)).await?;
-        // The gateway stores nothing until it has all items and all bodies.
+        // The gateway stores nothing until it has all item descriptors and all bodies. So a failure
+        // can have changed objects only if no bodies remain to be sent.
         for items in split_into_messages(items) {
             let message = ToGateway::WriteItems { id: call.id, items };
             let send_result = call.send_followup(&message).await;
@@ -222,7 +226,8 @@ impl PutItem {
     }
 }
 
-/// Distributes the small items over as few requests as the protocol's limits allow.
+/// Groups the small items into as few requests as the protocol's limits allow. Omits items whose
+/// body or descriptor is too large for a batch.
 async fn plan_requests(link: &Link, bucket: &str, items: &[PutItem]) -> Vec<RequestItems> {
     let (mut requests, mut request) = (Vec::new(), RequestItems::default());
     for (index, item) in items.iter().enumerate() {

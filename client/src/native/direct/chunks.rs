@@ -1,5 +1,6 @@
-//! The caller's buffer during a direct read: divided into chunks, each of which is granted to
-//! exactly one node or to the gateway.
+//! The caller's buffer during a direct read, in which storage nodes write straight to the client.
+//! The buffer is divided into chunks, and write access to each is granted to exactly one node or to
+//! the gateway.
 //!
 //! Invariant: a chunk is verified, granted again or returned to the caller only after its grant has
 //! been revoked.
@@ -40,8 +41,9 @@ impl ChunkedBuffer {
         }
     }
 
-    /// Grants a chunk to its node, or to the gateway if the node is not connected. If the chunk was
-    /// granted to a node before, first revokes that grant.
+    /// Grants a chunk to the node that it is assigned to. Grants it to the gateway instead if it
+    /// has no node, the node is not connected, or that grant fails. First revokes any earlier grant
+    /// of the chunk.
     pub(super) async fn grant(
         &mut self,
         chunk: Chunk,
@@ -108,13 +110,14 @@ impl ChunkedBuffer {
         Ok(())
     }
 
-    /// Returns the length of the verified data, or `None` if that data has gaps.
+    /// Returns the length of the verified data, or `None` unless that data is contiguous from
+    /// offset 0.
     pub(super) fn verified_prefix(&self) -> Option<usize> {
         (self.verified_bytes as u64 == self.verified_end).then_some(self.verified_bytes)
     }
 
-    /// Starts revoking the nodes' grants. The gateway's grants stay valid, because revoking a grant
-    /// that is in use would fail every call on that connection.
+    /// Starts revoking the nodes' grants by dropping them. The gateway's grants stay valid, because
+    /// revoking a grant that is in use would fail every call on the gateway connection.
     pub(super) fn revoke_node_grants(&mut self) {
         self.granted_chunks.retain(|_, chunk| chunk.node.is_none());
     }

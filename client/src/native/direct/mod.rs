@@ -1,13 +1,14 @@
 //! Receives the data of a read: from the gateway or, in a direct read, straight from the nodes.
 //!
-//! Every read starts with a grant of the whole range to the gateway. If the gateway chooses a
-//! direct read, it does not use that grant. It assigns chunks of the range to nodes instead, and
-//! the client grants each node its chunks (`chunks`) over a separate connection to that node
-//! (`node_links`).
+//! Every read starts by granting the gateway write access to the whole destination range. If the
+//! gateway chooses a direct read, it does not use that grant. It assigns chunks of the range to
+//! nodes instead, and the client grants each node its chunks (module `chunks`) over a separate
+//! connection to that node (module `node_links`).
 //!
 //! Invariant: when a read returns, even after a timeout, all its grants are revoked. If the read's
-//! future is dropped, the nodes' grants are revoked at once, and the gateway's grants are revoked
-//! once the gateway has responded. The memory is released only after all grants are revoked.
+//! future is dropped, the nodes' grants are revoked immediately, and the gateway's grants are
+//! revoked once the gateway has responded. The memory is released only after all grants are
+//! revoked.
 
 mod chunks;
 
@@ -23,15 +24,17 @@ use tenfour_rdma::{Buffer, Grant};
 use tenfour_types::direct::{Chunk, ChunkGrant};
 use tenfour_types::native::{Request, Response, ToGateway};
 
-/// The response to a read, whose data is in the buffer.
+/// The response to a read. The data is already in the caller's buffer, and must still be checked
+/// with `verifier`.
 pub(super) struct ReadResponse {
     pub(super) response: Response,
     pub(super) served: Served,
     pub(super) verifier: Verifier,
 }
 
-/// Completes the verification of a read's data. After a direct read, holds the number of bytes that
-/// were already verified chunk by chunk.
+/// The final check of a read's data. After a direct read, holds the number of bytes that were
+/// already verified chunk by chunk. Otherwise holds `None`, and the whole data is checked against
+/// the response's digest.
 pub(super) struct Verifier(Option<usize>);
 
 impl Verifier {
@@ -151,11 +154,14 @@ struct DirectRead {
     nodes: Arc<NodeLinks>,
     range: Range<usize>,
     response_timeout: Duration,
-    /// Set once the gateway has assigned chunks.
+    /// The destination, split into chunks. `None` until the gateway first assigns chunks to nodes,
+    /// which makes this a direct read.
     buffer: Option<ChunkedBuffer>,
-    /// Whether the gateway is waiting for the response to an `Assign`.
+    /// Whether the gateway has sent an `Assign` message, and is still waiting for the client's
+    /// `Grants` reply.
     is_gateway_awaiting_grants: bool,
-    /// Once this is set, the read only waits for the gateway to stop.
+    /// The first failure. Once it is set, the read grants and verifies nothing more, and only waits
+    /// for the gateway's final response.
     failure: Option<Failure>,
 }
 
@@ -165,7 +171,8 @@ impl DirectRead {
     async fn run(&mut self) -> Result<Reply, RequestGrants> {
         loop {
             if self.is_gateway_awaiting_grants {
-                // A response without grants cancels the read.
+                // The last `Assign` got no reply because the read has failed. Reply with no grants,
+                // which cancels the read.
                 self.send_grants(Vec::new()).await;
             }
             let result = match self.call.next_event(self.response_timeout).await {
@@ -214,7 +221,7 @@ impl DirectRead {
 
     async fn send_grants(&mut self, grants: Vec<ChunkGrant>) {
         let id = self.call.id;
-        // A failed connection is reported by the next event.
+        // Ignore a send error: the next event reports the broken connection.
         let _ = self
             .call
             .send_followup(&ToGateway::Grants { id, grants })

@@ -1,5 +1,5 @@
-//! A handle's binding: either the gateway session that pins the handle's version, or no session if
-//! the gateway cannot pin versions.
+//! A handle's binding: how its reads reach the opened version. Either a gateway session pins the
+//! version, which keeps it readable, or the handle is unpinned and reads with conditional GETs.
 
 use crate::native::error::{Error, Failure, unexpected_response};
 use crate::native::link::{Event, Link, RequestGrants};
@@ -31,11 +31,12 @@ pub(super) enum Binding {
     },
 }
 
-/// A handle in a gateway's session. Dropping it closes the handle in the background.
+/// An object version that a gateway keeps readable for this session. Dropping the pin closes the
+/// gateway's handle in the background.
 pub(super) struct SessionPin {
     pub(super) link: Arc<Link>,
     pub(super) id: u64,
-    /// The bucket, with the handle's selector.
+    /// The bucket name, followed by the version selector that names this handle.
     resource: String,
     key: String,
     pub(super) is_closed: AtomicBool,
@@ -95,7 +96,8 @@ impl Binding {
         result.map_err(|error| translate_unsupported_error(resource, error))
     }
 
-    /// Returns the bucket name, with the selector that a GET needs to read the version.
+    /// Returns the bucket name, followed by any selector that a GET needs to read the opened
+    /// version.
     pub(super) fn resource(&self) -> &str {
         match self {
             Self::Pinned(SessionPin { resource, .. }) | Self::Unpinned { resource, .. } => resource,
@@ -109,7 +111,8 @@ impl Binding {
         }
     }
 
-    /// Whether the pin's session has ended, or the client has returned from its HTTP fallback.
+    /// Returns whether the object must be opened again: the pin's session has ended, or the object
+    /// was opened over HTTP and the client now has an RDMA connection.
     pub(super) async fn needs_reopening(&self, client: &Client) -> bool {
         match self {
             Self::Pinned(pin) => !pin.link.is_usable(),
@@ -142,7 +145,7 @@ impl SessionPin {
         let Route::Rdma(link) = client.route().await? else {
             return Ok(None);
         };
-        // An invalid key might not fit in a message.
+        // A key that exceeds the maximum length might not fit in a batch message.
         let has_invalid_key = keys.iter().any(|key| key.len() > KEY_BYTES_MAX);
         if has_invalid_key || !client.supports_batches(&link).await? {
             return Ok(None);
@@ -160,7 +163,8 @@ impl SessionPin {
         call.send(object_request(&resource, "", operation)).await?;
         for items in messages {
             let message = ToGateway::ReadItems { id: call.id, items };
-            // After a failure the connection is broken, which the next event reports.
+            // A failed send means that the connection is broken. The loop below then receives
+            // `Event::Broken`.
             if call.send_followup(&message).await.is_err() {
                 break;
             }

@@ -1,7 +1,7 @@
 //! One-sided reads of the copy of an object that a gateway has loaded into its memory.
 //!
-//! Every read is checked against the copy's block table. A copy that fails this check is not used
-//! again.
+//! Every read is verified against the copy's block table, which holds a checksum for each block. A
+//! copy that fails this check is not used again.
 
 use super::binding::SessionPin;
 use super::{OpenOptions, permanent_error};
@@ -19,7 +19,7 @@ use tenfour_types::native::handles::{CopyAccess, GRANT_BYTES, ONE_SIDED_UNAVAILA
 use tenfour_types::native::{HandleOperation, Response};
 use tokio::sync::oneshot;
 
-/// Maximum size of one READ.
+/// Maximum size of one RDMA READ.
 const READ_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of READs in flight for one read of a range.
 const READS_IN_FLIGHT_MAX: usize = 4;
@@ -34,7 +34,7 @@ pub(super) struct LoadedCopy {
 
 enum Source {
     Mapped(Bytes),
-    /// Grants of consecutive ranges of the object.
+    /// The gateway connection, and its read grants, which cover consecutive ranges of the object.
     Granted(Arc<LinkCore>, Vec<Remote>),
 }
 
@@ -58,8 +58,8 @@ impl LoadedCopy {
                 "the connection uses tcp, not shm or verbs",
             ));
         }
-        // Register the copy before sending the request, so that a `Withdrawn` message right after
-        // the response is not missed.
+        // Register the copy in the connection's `loaded_copies` before sending the request, so that
+        // a `Withdrawn` message right after the response is not missed.
         let is_withdrawn = Arc::new(AtomicBool::new(false));
         {
             let mut state = link.core.state();
@@ -144,8 +144,8 @@ impl LoadedCopy {
         is_valid
     }
 
-    /// Copies a range within the object. Returns whether the data is valid, or `None` if the copy
-    /// is not mapped.
+    /// Copies from the mapping at `offset` into `destination`. The range must lie within the
+    /// object. Returns whether the data matches its checksums, or `None` if the copy is not mapped.
     pub(super) fn copy_mapped(&self, offset: u64, destination: &mut [u8]) -> Option<bool> {
         let data = self.mapping()?;
         let range = offset as usize..offset as usize + destination.len();
@@ -161,8 +161,8 @@ impl LoadedCopy {
         Some(self.withdraw_if_invalid(check.matches()))
     }
 
-    /// Returns a range within the object and whether it is valid, or `None` if the copy is not
-    /// mapped.
+    /// Returns `range` of the mapping, and whether it matches its checksums. The range must lie
+    /// within the object. Returns `None` if the copy is not mapped.
     pub(super) fn view(&self, range: Range<u64>) -> Option<(Bytes, bool)> {
         let data = self.mapping()?;
         let range = range.start as usize..range.end as usize;
@@ -171,8 +171,8 @@ impl LoadedCopy {
         Some((data.slice(range), self.withdraw_if_invalid(is_valid)))
     }
 
-    /// Reads a range within the object with RDMA READs. Returns whether the data is valid, or
-    /// `None` if it could not be read.
+    /// Reads from `offset` into `destination` with RDMA READs. The range must lie within the
+    /// object. Returns whether the data matches its checksums, or `None` if it could not be read.
     pub(super) async fn read_remote(&self, offset: u64, destination: &mut [u8]) -> Option<bool> {
         let Source::Granted(link, grants) = &self.source else {
             return None;

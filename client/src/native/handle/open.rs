@@ -10,7 +10,7 @@ use tenfour_types::native::batch::BATCH_ITEMS_MAX;
 use tenfour_types::native::{self, Conditions, Entry, ObjectInfo};
 use tokio::task::JoinSet;
 
-/// Maximum number of objects that one call loads or opens individually at the same time. This leaves
+/// Maximum number of objects that one `open_many` call opens or loads concurrently. This leaves
 /// half of a connection's request limit for other calls.
 const CONCURRENT_OPENS: usize = native::REQUESTS_MAX / 2;
 
@@ -74,7 +74,7 @@ impl Client {
     }
 
     /// Opens several objects, with one request for every 1,024 keys, and returns a result for each
-    /// key, in order. The handles are not a snapshot.
+    /// key, in order. The objects are not opened atomically, so the handles do not form a snapshot.
     pub async fn open_many(
         &self,
         bucket: &str,
@@ -91,7 +91,8 @@ impl Client {
             // and closes them.
             let batch =
                 SessionPin::open_batch(self.clone(), bucket.to_owned(), batch_keys.to_vec());
-            // If the batch fails as a whole, single opens retry it or report the error.
+            // If the batch fails as a whole, each key is opened individually below, which retries
+            // or reports the error.
             let items = match tokio::spawn(batch).await {
                 Ok(Ok(Some(items))) => items,
                 _ => Vec::new(),
@@ -104,8 +105,8 @@ impl Client {
         results
     }
 
-    /// Turns a batch's items into handles. Opens a key individually if it has no item, or if its item
-    /// failed with a retryable error.
+    /// Turns the results of a batch open (`items`) into handles. Opens a key individually if it has
+    /// no result, or if its result is a retryable error.
     async fn finish_opening_batch(
         &self,
         bucket: &str,
@@ -194,8 +195,8 @@ fn reject_version(options: &OpenOptions) -> Result<(), Error> {
 }
 
 impl ObjectHandle {
-    /// Loads the object, and only logs a failure. The future is boxed because loading may reopen
-    /// the object, which loads it again.
+    /// Loads the object, and logs a failure instead of returning it. The future is boxed because it
+    /// is recursive: `load` may call `reopen`, which calls this function.
     pub(super) fn load_if_possible(self) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         Box::pin(async move {
             if let Err(error) = self.load().await {
@@ -204,8 +205,8 @@ impl ObjectHandle {
         })
     }
 
-    /// Replaces `failed_binding`, unless another read has already done so. The gateway authorizes
-    /// the reopening like any other open.
+    /// Opens the handle's version again and replaces `failed_binding`, unless another read has
+    /// already done so. The gateway checks permissions as for any other open.
     pub(super) async fn reopen(&self, failed_binding: &Arc<Binding>) -> Result<(), Error> {
         let inner = &*self.inner;
         let _guard = inner.reopen_lock.lock().await;
@@ -222,8 +223,8 @@ impl ObjectHandle {
                 self.same_version_conditions(),
             )
         };
-        // Send the version id only if necessary, since opening by version id needs
-        // `s3:GetObjectVersion`.
+        // Unless the caller gave a version id, first try the current version, because opening by
+        // version id needs the `s3:GetObjectVersion` permission.
         let mut result = open(inner.options.version.as_deref()).await;
         if result.as_ref().is_err_and(is_version_gone)
             && inner.options.version.is_none()

@@ -11,7 +11,7 @@ use tenfour_types::native::{
 };
 use tenfour_types::{Checksum, ChecksumKind, ETag, Headers, NameError};
 
-/// Name-value pairs.
+/// HTTP headers as (name, value) pairs.
 pub(super) type HeaderList = Vec<(String, String)>;
 
 pub(super) const CHECKSUM_KINDS: [ChecksumKind; 5] = [
@@ -44,8 +44,8 @@ const VERSION_HEADERS: [&str; 10] = [
     "x-amz-server-side-encryption-bucket-key-enabled",
     "x-amz-server-side-encryption-customer-algorithm",
 ];
-/// Request headers that set a version's tags, lock, storage class or encryption. SSE-C key headers
-/// are excluded, because this client's HTTP traffic is not encrypted.
+/// Request headers that set an object version's tags, Object Lock settings, storage class or
+/// encryption. SSE-C key headers are excluded, because this client's HTTP traffic is not encrypted.
 const ATTRIBUTE_HEADERS: [&str; 9] = [
     "x-amz-tagging",
     "x-amz-storage-class",
@@ -105,8 +105,9 @@ pub(super) fn precondition_header(precondition: &Precondition) -> Option<(String
 /// The request header that asks for the object's checksums in the response.
 pub(super) const CHECKSUM_MODE_HEADER: &str = "x-amz-checksum-mode";
 
-/// Builds the range, condition and checksum-mode headers. Rejects an empty or inverted range, as
-/// the native protocol does; an HTTP server would ignore it and return the whole object.
+/// Builds the range, condition and checksum-mode headers of a GET or HEAD. Rejects an empty or
+/// inverted range, as the native protocol does; an HTTP server would ignore it and return the whole
+/// object.
 pub(super) fn read_request_headers(options: &GetOptions) -> Result<HeaderList, Failure> {
     let Conditions {
         matches: if_match,
@@ -152,7 +153,8 @@ pub(super) fn read_request_headers(options: &GetOptions) -> Result<HeaderList, F
         .collect())
 }
 
-/// Builds, on the client, the same error that a gateway would return in the native protocol.
+/// Builds the error that a gateway would return over the native protocol, for a request that the
+/// client rejects without sending it.
 fn local_rejection(code: &str, message: impl Into<String>) -> Failure {
     Refusal {
         code: code.to_owned(),
@@ -175,7 +177,8 @@ fn is_stored_header(name: &str) -> bool {
     name.starts_with("x-amz-meta-") || STANDARD_HEADERS.contains(&name)
 }
 
-/// Validates that the headers can be stored with an object and sent over HTTP.
+/// Returns a copy of `headers`, or fails if one of them cannot be stored with an object or sent
+/// over HTTP.
 pub(super) fn validate_stored_headers(headers: &Headers) -> Result<HeaderList, Failure> {
     let is_valid_name = |name: &str| HeaderName::from_lowercase(name.as_bytes()).is_ok();
     for (name, value) in &headers.0 {
@@ -198,7 +201,8 @@ pub(super) fn validate_stored_headers(headers: &Headers) -> Result<HeaderList, F
     Ok(headers.0.clone())
 }
 
-/// Parses the object's metadata and the returned range from a GET or HEAD response.
+/// Parses a GET or HEAD response's headers into the object's metadata and the half-open byte range
+/// that the response covers.
 pub(super) fn parse_object_info(headers: &HeaderMap) -> Result<(ObjectInfo, (u64, u64)), Failure> {
     let header_value = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     let content_length: u64 = header_value("content-length")

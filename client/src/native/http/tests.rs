@@ -16,8 +16,8 @@ const BAD_GATEWAY_RESPONSE: &str =
 const UPSTREAM_LOST_RESPONSE: &str = "HTTP/1.1 503 Service Unavailable\r\ncontent-type: text/plain\r\ncontent-length: \
      19\r\nconnection: close\r\n\r\nupstream disconnect";
 
-/// Starts a mock server that sends `response` after `delay` on each connection and then stays
-/// silent. Returns a client for it.
+/// Starts a mock HTTP server, and returns a client for it. On each connection, the server sends
+/// `response` after `delay`, and then sends nothing more.
 async fn mock_server_client(response: &'static str, delay: Duration) -> Client {
     mock_server_client_with_handler(move |_| response, delay).await
 }
@@ -107,7 +107,7 @@ async fn silent_gateway_does_not_block_http_fallback() {
 
 #[tokio::test]
 async fn failure_to_connect_is_reported_as_having_no_effect() {
-    // Get the address of a closed port: the listener is dropped at once.
+    // Get the address of a closed port, by binding a listener and dropping it immediately.
     let address = TcpListener::bind("127.0.0.1:0")
         .await
         .unwrap()

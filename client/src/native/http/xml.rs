@@ -29,7 +29,8 @@ pub(super) fn parse_buckets(xml: &str) -> Option<Vec<Bucket>> {
 
 /// Parses a ListObjectVersions response into entries and a continuation token. Entries are sorted
 /// by key, with each key's latest version first. A key's other entries are sorted by date, newest
-/// first, because the response does not order versions relative to delete markers.
+/// first, because versions and delete markers are parsed separately, which loses their relative
+/// order.
 pub(super) fn parse_versions(xml: &str) -> Option<(Vec<VersionEntry>, Option<String>)> {
     let mut entries = Vec::new();
     for (element_name, is_marker) in [("Version", false), ("DeleteMarker", true)] {

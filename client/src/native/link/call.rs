@@ -14,8 +14,8 @@ use tenfour_types::native::{Request, ToGateway};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-/// The caller's handle to a request. Dropping the handle abandons the response, but does not cancel
-/// the request.
+/// The caller's handle to a request. Dropping it after the request was sent discards the response,
+/// but does not cancel the request.
 pub(in crate::native) struct Call {
     pub(super) link: Arc<Link>,
     pub(in crate::native) id: u32,
@@ -24,7 +24,7 @@ pub(in crate::native) struct Call {
 }
 
 impl Call {
-    /// Builds the request's message, including the customer key if the operation takes one.
+    /// Builds the request's message, including the SSE-C customer key if the operation takes one.
     pub(in crate::native) fn build_message(&self, request: Request) -> ToGateway {
         match self
             .link
@@ -49,7 +49,7 @@ impl Call {
         self.send_message(&self.build_message(request)).await
     }
 
-    /// Like `send`, for a message that already holds the request.
+    /// Like `send`, but takes a message that the caller has already built from the request.
     pub(in crate::native) async fn send_message(
         &mut self,
         message: &ToGateway,
@@ -62,7 +62,8 @@ impl Call {
         Ok(())
     }
 
-    /// Sends the request and the object's bytes by writing them to a slot in the gateway.
+    /// Sends the request and the object's data in one RDMA WRITE to a slot, a buffer that the
+    /// gateway has granted in advance.
     pub(in crate::native) async fn send_in_slot(
         &mut self,
         staging: Buffer,
@@ -81,7 +82,8 @@ impl Call {
         let pending = self.link.core.state().pending.remove(&self.id);
         match pending {
             Some(pending) => pending.grants,
-            // The receive task already removed the entry, and returns the grants in an event.
+            // The receive task has already removed the pending request, and will return its grants
+            // in an event.
             None => loop {
                 match self.events.recv().await {
                     Some(Event::Reply(reply)) => break reply.grants,
@@ -100,7 +102,8 @@ impl Call {
         state.pending.get_mut(&self.id)?.grants.write_grant.take()
     }
 
-    /// Sends a follow-up message for the request.
+    /// Sends a further message for a request that was already sent, such as a batch's items or a
+    /// direct read's grants.
     pub(in crate::native) async fn send_followup(
         &self,
         message: &ToGateway,
@@ -152,7 +155,8 @@ impl Call {
             match self.next_event(response_timeout).await {
                 Event::Reply(reply) => return Ok(*reply),
                 Event::Broken(grants) => return Err(grants),
-                // Unexpected for this request; keep waiting for the response.
+                // This request expects no intermediate events; ignore them, and keep waiting for
+                // the response.
                 _ => {}
             }
         }

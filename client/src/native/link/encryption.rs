@@ -1,6 +1,6 @@
 //! Binds the connection's encryption to the login, so that a man in the middle can neither read the
-//! traffic nor downgrade it to plaintext. Encryption alone would prevent neither, because the
-//! handshake key is public.
+//! traffic nor downgrade it to plaintext. Transport encryption alone would prevent neither: its
+//! handshake uses a publicly known key, and so does not authenticate the peer.
 
 use crate::native::config::ClientConfig;
 use crate::native::error::Error;
@@ -9,7 +9,8 @@ use tenfour_types::WireEncryption;
 use tenfour_types::native::login::TransportBinding;
 use tenfour_types::native::{CustomerKey, Greeting};
 
-/// Builds the client's greeting, which says whether the client allows encryption.
+/// Builds the client's greeting, which says that the client supports direct reads, and whether it
+/// allows encryption.
 pub(super) fn build_greeting(nonce: [u8; 32], config: &ClientConfig) -> Greeting {
     Greeting::new(nonce)
         .with_direct_reads()

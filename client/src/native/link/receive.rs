@@ -83,7 +83,8 @@ async fn receive_until_error(core: &LinkCore, opener: &mut Opener) -> Error {
                 state.slots.extend(slot);
                 state.is_stopping |=
                     matches!(&result, Err(rejection) if rejection.message == SHUTTING_DOWN_MESSAGE);
-                // The results of a batch's items say whether the gateway is healthy.
+                // `BatchDone` says nothing about the gateway's availability. For a batch, that was
+                // recorded from its `ItemResults`.
                 if !matches!(result, Ok(Response::BatchDone)) {
                     record_availability(&mut state, is_unavailable(&result));
                 }

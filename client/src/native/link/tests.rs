@@ -13,8 +13,8 @@ use tokio::net::TcpListener;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A client connected to a mock gateway. The mock has granted one slot, and responds only when a
-/// test tells it to. Its listener is closed, so reconnecting fails.
+/// A client connected to a mock gateway. The mock has granted one slot (a buffer for a small PUT),
+/// and responds only when a test tells it to. Its listener is closed, so reconnecting fails.
 struct Fixture {
     client: Client,
     link: Arc<Link>,
@@ -159,8 +159,8 @@ impl Fixture {
     }
 }
 
-/// Returns whether no client is trying to connect to `listener`. The short timeout is enough,
-/// because the runtime polls `accept` at least once before the timeout fires.
+/// Returns true if no connection is waiting to be accepted on `listener`. The short timeout is
+/// enough, because the runtime polls `accept` at least once before the timeout fires.
 async fn has_no_incoming_connection(listener: &TcpListener) -> bool {
     timeout(Duration::from_millis(10), listener.accept())
         .await
@@ -206,7 +206,7 @@ async fn unsendable_get_returns_its_buffer() {
         )
         .await;
     assert!(matches!(result, Err(Error::Buffer(_))), "{result:?}");
-    // A buffer from another client is returned too.
+    // A GET into another client's buffer also fails before it is sent, and also returns the buffer.
     let foreign_buffer = Fixture::new().await.client.buffer(10).await.unwrap();
     let (foreign_buffer, result) = fixture
         .client

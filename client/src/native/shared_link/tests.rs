@@ -10,8 +10,8 @@ const MAX_ATTEMPTS: u32 = 3;
 /// Longer than any test takes.
 const LONG_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
-/// Starts a mock gateway that closes every connection at once. Returns its endpoint and its
-/// connection counter.
+/// Starts a mock gateway that closes each connection as soon as it has accepted it. Returns its
+/// endpoint and its connection counter.
 async fn start_disconnecting_gateway() -> (Endpoint, Arc<AtomicU32>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = Endpoint::Tcp(listener.local_addr().unwrap());
@@ -34,7 +34,8 @@ fn test_config(endpoints: Vec<Endpoint>) -> ClientConfig {
     config
 }
 
-/// Returns a client that has connected before, but whose gateways are now all down.
+/// Returns a client for `endpoints` that has no connection, but behaves as if it had reached a
+/// gateway before.
 async fn disconnected_client(endpoints: Vec<Endpoint>) -> Client {
     let http_config = ClientConfig {
         fallback_http: Some("http://127.0.0.1:1".to_owned()),

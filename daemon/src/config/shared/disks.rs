@@ -12,8 +12,9 @@ pub(super) const DISKS_PER_NODE: u32 = 1000;
 /// Appends one `[[target]]` section to a node's configuration for each directory in its `disks`
 /// option.
 ///
-/// An id listed in `disk_ids` is fixed. The node chooses the ids of the other disks. It prefers the
-/// id derived from the number in the directory's name, because earlier releases require that id.
+/// A disk listed in `disk_ids` must use that id. For the other disks, the node chooses the id.
+/// Their sections carry a preferred id, derived from the last number in the directory's path,
+/// because earlier releases require that id.
 pub(super) fn expand_disks(config: &mut Table, node: u32) -> Result<()> {
     let (disks, capacity, ids) = (
         config.remove("disks"),

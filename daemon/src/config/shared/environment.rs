@@ -7,7 +7,8 @@ use toml::{Table, Value};
 const PREFIX: &str = "TENFOUR__";
 
 /// Applies the `TENFOUR__<ROLE>__<OPTION>` variables of `role`, and all
-/// `TENFOUR__CLUSTER__<OPTION>` variables. In the option's name, `__` separates nested options.
+/// `TENFOUR__CLUSTER__<OPTION>` variables, to `table`. Within `<OPTION>`, `__` separates a section
+/// from its option, as in `TLS__KEY`.
 pub(super) fn apply_overrides(
     table: &mut Table,
     role: &str,

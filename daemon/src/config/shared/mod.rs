@@ -1,8 +1,8 @@
 //! A configuration file shared by all hosts of a cluster. Each process finds its host's section by
 //! host name.
 //!
-//! The host's section is expanded into the options of a per-process file, so both kinds of file
-//! accept the same options.
+//! For each process, the host's section is expanded into the options of a per-process file, so
+//! shared and per-process files accept the same options.
 
 mod disks;
 mod environment;
@@ -51,20 +51,21 @@ impl ProcessFile for GatewayFile {
 #[serde(deny_unknown_fields)]
 pub(super) struct SharedFile {
     cluster: Table,
-    /// Options of all metadata replicas.
+    /// Default options for every metadata replica.
     #[serde(default)]
     meta: Table,
-    /// Options of all nodes.
+    /// Default options for every node.
     #[serde(default)]
     node: Table,
-    /// Options of all gateways.
+    /// Default options for every gateway.
     #[serde(default)]
     gateway: Table,
     #[serde(rename = "host", default)]
     hosts: Vec<HostSection>,
 }
 
-/// A `[[host]]` section. If `name` contains a range, it describes several hosts.
+/// A `[[host]]` section. If `name` contains a range such as `{1...3}`, the section describes
+/// several hosts, with consecutive ids starting at `id`.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct HostSection {
@@ -137,8 +138,8 @@ impl Host {
         )
     }
 
-    /// Returns the host's address with `port`. Peers connect to this address, whatever address the
-    /// process listens on.
+    /// Formats the host's address and `port` as `HOST:PORT`. Peers connect to this address even if
+    /// the process listens on a different one.
     pub fn endpoint(&self, port: u16) -> String {
         let host = if self.address.contains(':') {
             format!("[{}]", self.address)
@@ -153,7 +154,7 @@ impl Host {
 pub struct SharedConfig {
     cluster: Table,
     role_defaults: BTreeMap<&'static str, Table>,
-    /// The current hosts, in file order.
+    /// The hosts that have not been replaced, in file order.
     pub hosts: Vec<Host>,
     /// Hosts that another host has replaced.
     replaced_hosts: Vec<Host>,
@@ -296,8 +297,8 @@ impl SharedConfig {
         cluster
     }
 
-    /// Finds this machine's entry by host name. If the file names hosts by IP address, falls back
-    /// to the entry whose address is local.
+    /// Finds this machine's entry by host name. Failing that, returns the entry whose name is one
+    /// of this machine's IP addresses, if there is exactly one.
     pub fn this_host(&self) -> Result<&Host> {
         self.find_host(&hostname()).or_else(|error| {
             let mut local_hosts = self.hosts.iter().filter(|host| {
@@ -389,9 +390,10 @@ impl SharedConfig {
                         .into_iter()
                         .for_each(|replica_id| set_default("replaces", Value::Integer(replica_id)));
                 }
-                // The replica on the host with the lowest id bootstraps the cluster. The
-                // `bootstrap` option is ignored once the cluster exists. A replica with an explicit
-                // id replaces a lost one, so it never bootstraps.
+                // The replica on the host with the lowest id bootstraps the cluster. Replaced hosts
+                // are counted, so that this duty never passes to another host. The `bootstrap`
+                // option is ignored once the cluster exists. A replica with an explicit `id` option
+                // is a replacement for a lost one, so it never bootstraps.
                 let lowest_host_id = self
                     .replica_hosts()
                     .chain(&self.replaced_hosts)
@@ -424,7 +426,7 @@ impl SharedConfig {
     }
 }
 
-/// Replaces each `:PORT` in a node's `client_listen` by that port at the host's address.
+/// Expands each `:PORT` entry of a node's `client_listen` to `HOST:PORT`, using the host's address.
 fn expand_client_ports(config: &mut Table, host: &Host) {
     let addresses = config
         .get_mut("client_listen")
@@ -506,8 +508,8 @@ impl HostSection {
     }
 }
 
-/// The host is not configured to run the requested role. This is not a failure, so the process
-/// should not be restarted.
+/// The host is not configured to run the requested role. This is not a failure, so the service
+/// manager should not restart the process.
 #[derive(Clone, Debug)]
 pub struct RoleNotOnHostError {
     host: String,
@@ -541,8 +543,8 @@ impl fmt::Display for NoConfigFileError {
     }
 }
 
-/// Returns the default configuration file of a role: its own file if that exists, otherwise the
-/// shared one.
+/// Returns the default configuration file of a role: `/etc/tenfour/<role>.toml` if it exists,
+/// otherwise the shared file.
 pub fn default_config_path(role: &str) -> Result<PathBuf, NoConfigFileError> {
     let shared_path = Path::new(SHARED_FILE);
     let role_file = shared_path.with_file_name(format!("{role}.toml"));
@@ -583,7 +585,8 @@ pub fn read_process_config<T: ProcessFile>(path: &Path, host: Option<&str>) -> R
         })
 }
 
-/// Reads the `[cluster]` section from any kind of configuration file.
+/// Reads the `[cluster]` section from a per-process or shared file, and applies environment
+/// overrides.
 pub fn read_cluster_section(path: &Path) -> Result<ClusterSection> {
     let mut table = read_table(path)?;
     let display_path = path.display();

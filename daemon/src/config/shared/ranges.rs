@@ -2,11 +2,12 @@
 
 use anyhow::{Context, Result, bail};
 
-/// Maximum number of names that one text may expand to. A larger number is probably a typo.
+/// Maximum number of names that one pattern may expand to. More than this probably means a typo.
 const NAMES_MAX: usize = 10_000;
 
-/// Expands all ranges in `text`, in order. Text without a range is returned unchanged. If a range's
-/// first number has a leading zero, all its numbers are padded with zeros to that width.
+/// Expands all ranges in `text`, in ascending order. A pattern without a range is returned
+/// unchanged. If a range's first number has a leading zero, all numbers of that range are
+/// zero-padded to the same width.
 pub fn expand_ranges(text: &str) -> Result<Vec<String>> {
     let Some((prefix, rest)) = text.split_once('{') else {
         return Ok(vec![text.to_owned()]);

@@ -12,7 +12,7 @@ use rand::RngExt;
 use std::fs;
 use std::path::Path;
 
-/// Creates a cluster. The plan is written last, so that if a crash interrupts the creation, the
+/// Creates a new cluster's files in `root`. The plan is written last, so that after a crash the
 /// next start finds no plan and starts over.
 pub(super) fn create_cluster(root: &Path, options: &ClusterOptions) -> Result<Plan> {
     let unexpected_entries: Vec<String> = fs::read_dir(root)

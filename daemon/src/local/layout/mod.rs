@@ -53,14 +53,15 @@ const SOCKET_PATH_BYTES_MAX: usize = 100;
 /// Options of a single-machine cluster.
 #[derive(Clone, Debug)]
 pub struct ClusterOptions {
-    /// S3 address of the first gateway. The other gateways use the ports that follow.
+    /// S3 address of the first gateway. Each further gateway uses the next port.
     pub s3_address: SocketAddr,
     /// Console address, served by the first gateway.
     pub console: ConsoleListen,
-    /// RDMA address of the first gateway, if RDMA is enabled. The other gateways use the ports that
-    /// follow.
+    /// RDMA address of the first gateway, if RDMA is enabled. Each further gateway uses the next
+    /// port.
     pub rdma_address: Option<SocketAddr>,
-    /// Whether the nodes listen for RDMA clients, and write large reads straight to them.
+    /// Whether nodes accept connections from RDMA clients and send the data of large reads directly
+    /// to them, bypassing the gateway.
     pub direct_reads: bool,
     /// Certificate and key for serving S3 over TLS.
     pub tls: Option<TlsFiles>,
@@ -91,7 +92,7 @@ pub struct ClusterOptions {
     pub encrypt: bool,
     /// Whether SSE-C keys are accepted over plain HTTP.
     pub sse_c_without_tls: bool,
-    /// The requests that may use Signature Version 2: `off`, `presigned` or `on`.
+    /// Which requests may use Signature Version 2: `off`, `presigned` or `on`.
     pub sigv2: String,
     /// Targets for bucket notifications.
     pub events: Vec<EventsSection>,
@@ -103,7 +104,8 @@ pub struct ClusterOptions {
     pub master_key_file: Option<PathBuf>,
 }
 
-/// A cluster's directory, locked by this process.
+/// The directory and settings of a single-machine cluster. The directory stays locked while this
+/// value exists.
 pub struct Layout {
     pub root: PathBuf,
     pub plan: Plan,
@@ -364,7 +366,8 @@ impl Layout {
         Ok(endpoints)
     }
 
-    /// Returns a node's client listeners: a socket, and a free port at its own address.
+    /// Returns a node's `client_listen` option: the node's IP address with port 0 (any free port),
+    /// and a Unix socket.
     fn client_endpoints(&self, node_id: u32, socket_directory: &Path) -> Vec<String> {
         let hosts = assign_hosts_round_robin(&self.options.fabric.node_addresses, node_id as usize);
         let addresses = hosts
@@ -488,8 +491,8 @@ impl Layout {
     }
 }
 
-/// Returns a gateway's audit log path. The first gateway uses `log_path`. Each other gateway puts
-/// its own name in front of the file name.
+/// Returns a gateway's audit log path. The first gateway uses `log_path`; the others prefix the
+/// file name with their own name, as in `gateway-2-audit.log`.
 fn audit_log_path(log_path: &Path, gateway_name: &str) -> PathBuf {
     let file_name = log_path.file_name().unwrap_or_default().to_string_lossy();
     if gateway_name == "gateway-1" {
@@ -547,9 +550,9 @@ pub fn lock_cluster_dir(root: &Path) -> Result<File> {
     Ok(file)
 }
 
-/// Returns the directory for the cluster's Unix sockets. This is normally `run` in the cluster's
-/// directory. If that would make the socket paths too long, a directory in the system's temporary
-/// directory is used instead.
+/// Returns the directory for the cluster's Unix sockets: `run` in the cluster's directory or, if
+/// that would make the socket paths too long, `tenfour-<cluster id>` in the system's temporary
+/// directory.
 fn socket_dir(root: &Path, plan: &Plan) -> PathBuf {
     let run_dir = root.join("run");
     if run_dir.join("node-00.sock").as_os_str().len() <= SOCKET_PATH_BYTES_MAX {
@@ -559,8 +562,8 @@ fn socket_dir(root: &Path, plan: &Plan) -> PathBuf {
     }
 }
 
-/// Creates and returns the directory that `socket_dir` names. Only the process that runs the
-/// cluster may call this.
+/// Creates the directory that `socket_dir` returns, and returns its path. Only the process that
+/// runs the cluster may call this.
 fn create_socket_dir(root: &Path, plan: &Plan) -> Result<PathBuf> {
     let dir = socket_dir(root, plan);
     create_private(&dir).context("failed to create the directory for the cluster's sockets")?;

@@ -31,9 +31,9 @@ impl Layout {
         )
     }
 
-    /// Removes the marker files that record an earlier bootstrap and prevent another one. Called
-    /// when no node holds data, so that a cluster whose directories were emptied can start afresh.
-    /// A replica that still has its data recreates the markers.
+    /// Removes the marker files that record a completed bootstrap and so block a second one. Called
+    /// when no node holds data, so that a cluster whose directories were emptied can bootstrap
+    /// again. A replica that still has its data recreates the markers.
     pub(super) fn remove_bootstrap_markers(&self, replica_name: &str, dir: &Path) -> Result<()> {
         for marker in bootstrap_markers(&self.config_file(replica_name), dir) {
             match fs::remove_file(&marker) {
@@ -47,7 +47,7 @@ impl Layout {
         Ok(())
     }
 
-    /// Rereads the plan, and writes the configurations of added nodes.
+    /// Rereads the plan, and writes configuration files for the nodes that were added to it.
     pub fn reload_plan(&mut self) -> Result<()> {
         let plan: Plan = config::read(&self.root.join("cluster.toml"))?;
         let old_node_ids = self.plan.node_ids();
@@ -64,8 +64,8 @@ impl Layout {
     }
 }
 
-/// Rejects options that contradict the existing cluster. If only the root secret key differs,
-/// prints a notice instead, because the key may have been rotated.
+/// Rejects options that contradict the existing cluster's plan or root credentials. If only the
+/// root secret key differs, prints a notice instead, because the key may have been rotated.
 pub(super) fn check_options(plan: &Plan, options: &ClusterOptions, root: &Path) -> Result<()> {
     let dir = root.display();
     if plan.format != 1 {

@@ -1,5 +1,5 @@
-//! An encoder that computes CRC-32C in the same pass as the parity. It measures what using CRC-32C
-//! instead of CRC-64/NVME would cost.
+//! An encoder that computes CRC-32C in the same pass as the parity. Benchmarks compare its speed
+//! with that of the production encoder, which computes CRC-64/NVME.
 
 use std::arch::x86_64::{__m512i, _mm_crc32_u64, _mm512_setzero_si512};
 
@@ -56,7 +56,8 @@ impl Checksum<V> for FoldedCrc32c {
 
     #[inline(always)]
     unsafe fn start(self) -> __m512i {
-        // The initial value (all ones, XORed into the first 4 bytes), shifted back by one vector.
+        // The CRC's initial value (all ones, XORed into the first 4 bytes). It is shifted back by
+        // one vector, because the first `fold` advances the state by one vector.
         const SEED: i64 = multiply_by_x_power(0xffff_ffff << 32, 32 - 512).cast_signed();
         // SAFETY: the CPU supports the instruction set.
         unsafe { from_lanes([[SEED, 0], [0; 2], [0; 2], [0; 2]]) }

@@ -1,4 +1,5 @@
-//! Intel's ISA-L, loaded at run time from a file that the user names.
+//! Benchmark baseline that calls Intel's ISA-L. The shared library is loaded at run time from a
+//! user-supplied path.
 
 use std::ffi::c_int;
 use std::fmt;
@@ -43,9 +44,9 @@ impl IsaL {
         Self::load(path, "ec_encode_data", &["ec_init_tables"])
     }
 
-    /// Loads the AVX2 routine. That routine needs tables in the base format, so
-    /// `ec_init_tables_base` is preferred: in newer ISA-L versions, `ec_init_tables` may prepare
-    /// GFNI tables.
+    /// Loads the AVX2 routine, which needs tables in ISA-L's base (non-GFNI) format.
+    /// `ec_init_tables_base` is tried first, because in newer ISA-L versions `ec_init_tables` may
+    /// build GFNI tables.
     pub(crate) fn avx2(path: &Path) -> Result<Self, IsaLLoadError> {
         Self::load(
             path,

@@ -1,5 +1,5 @@
-//! Benchmark baselines, and the memory that benchmarks run on. Built only with the `bench` feature;
-//! the data path does not use them.
+//! Baseline encoders that benchmarks compare against, and a huge-page buffer for benchmark data.
+//! Built only with the `bench` feature; the data path does not use this module.
 
 #[cfg(target_arch = "x86_64")]
 mod castagnoli;

@@ -11,7 +11,7 @@ use crate::kernel::vector::Vector;
 use crate::kernel::vector::{load_all, store_all};
 use crate::kernel::x86::{avx2, gfni512};
 
-/// Generates the memory traffic, with one variant per register width.
+/// Generates an encoder's loads and stores. There is one variant per SIMD register width.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum TrafficGenerator {
     /// Requires AVX2.
@@ -112,14 +112,14 @@ impl KeepAlive for gfni512::V {
 #[target_feature(enable = "avx2")]
 #[inline]
 fn keep_alive_256(value: __m256i) {
-    // SAFETY: the assembly is only a comment.
+    // SAFETY: the assembly contains no instructions, only an assembler comment.
     unsafe { asm!("/* {0} */", in(ymm_reg) value, options(nostack, nomem, preserves_flags)) };
 }
 
 #[target_feature(enable = "avx512f")]
 #[inline]
 fn keep_alive_512(value: __m512i) {
-    // SAFETY: the assembly is only a comment.
+    // SAFETY: the assembly contains no instructions, only an assembler comment.
     unsafe { asm!("/* {0} */", in(zmm_reg) value, options(nostack, nomem, preserves_flags)) };
 }
 
@@ -158,7 +158,8 @@ unsafe fn generate_traffic<V: KeepAlive, const OUTPUT_COUNT: usize, const STREAM
     outputs: &[*mut u8; PARITY_SHARDS],
     bytes: usize,
 ) {
-    // SAFETY: guaranteed by the caller; a whole vector fits between every offset and `bytes`.
+    // SAFETY: guaranteed by the caller. `bytes` is a multiple of the vector size, so no access goes
+    // past it.
     unsafe {
         let mut offset = 0;
         while offset < bytes {

@@ -59,8 +59,8 @@ impl Words for WordVector {
 
     #[inline(always)]
     unsafe fn add_g(self, b: Self, c: Self, d: Self) -> Self {
-        // The two terms of `g` have no bits in common, so they can be added separately. Only the
-        // second term depends on `b`.
+        // MD5's round function G is `(c & !d) | (b & d)`. The two terms have no bits in common, so
+        // they can be added separately. Only the second term depends on `b`.
         // SAFETY: the CPU supports the instruction set.
         unsafe {
             self.add(Self(_mm256_andnot_si256(d.0, c.0)))

@@ -24,7 +24,8 @@ impl Avx512 {
 struct WordVector(__m512i);
 
 impl WordVector {
-    /// Adds the three-input boolean function with the truth table `TABLE` to `self`.
+    /// Returns `self + f(b, c, d)`, where `f` is the bitwise boolean function with the truth table
+    /// `TABLE`.
     #[inline(always)]
     unsafe fn add_ternary_logic<const TABLE: i32>(self, b: Self, c: Self, d: Self) -> Self {
         // SAFETY: the CPU supports the instruction set.

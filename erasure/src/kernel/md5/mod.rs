@@ -3,7 +3,7 @@
 //!
 //! Hashing a single stream is limited by the latency of MD5's 64 dependent steps, not by
 //! throughput. A vector can therefore process 8 or 16 streams in the time that one stream takes.
-//! RFC 1321 defines the compression function and the names `f`, `g`, `h`, `i`.
+//! The names `f`, `g`, `h` and `i` are the four round functions of RFC 1321.
 //!
 //! Avoid closures here: a closure would be compiled without the target features of the function
 //! that it is inlined into.
@@ -37,7 +37,7 @@ pub(crate) const LANES_MAX: usize = 16;
 pub(crate) const BLOCK_BYTES: usize = 64;
 const BLOCK_WORDS: usize = BLOCK_BYTES / 4;
 
-/// Compresses several streams in parallel.
+/// Runs the MD5 compression function on several streams in parallel.
 pub(crate) trait Kernel: Send + Sync + Debug {
     /// Returns the name shown in benchmark tables.
     fn name(&self) -> &'static str;
@@ -45,9 +45,9 @@ pub(crate) trait Kernel: Send + Sync + Debug {
     fn lanes(&self) -> usize;
     /// Returns the minimum number of streams for which the kernel beats sequential hashing.
     fn min_streams(&self) -> usize;
-    /// Compresses each input into the corresponding MD5 state in `chains`. There must be one state
-    /// per input, and at most `lanes` inputs. All inputs must have the same length, a multiple of
-    /// 64. Panics otherwise.
+    /// Runs the compression function over each input, and updates the corresponding MD5 state in
+    /// `chains`. Panics unless there is one state per input, there are at most `lanes` inputs, and
+    /// all inputs have the same length, which is a multiple of 64 bytes.
     fn advance(&self, chains: &mut [Chain], inputs: &[&[u8]]);
 }
 
@@ -119,8 +119,8 @@ const SINES: [u32; 64] = [
     0xeb86_d391,
 ];
 
-/// A vector with one 32-bit word per stream. All functions are unsafe because they require CPU
-/// support.
+/// A vector with one 32-bit word per stream. All methods are unsafe because they require the CPU to
+/// support the implementation's instruction set.
 trait Words: Copy {
     /// Number of streams.
     const LANES: usize;
@@ -137,9 +137,10 @@ trait Words: Copy {
     /// # Safety
     /// The CPU must support the instruction set.
     unsafe fn rotate<const LEFT: i32, const RIGHT: i32>(self) -> Self;
-    /// Returns `self + f(b, c, d)`. The next three functions do the same for `g`, `h` and `i`. `b`
-    /// is the result of the previous step, so it is the last operand to become available. For that
-    /// reason, implementations minimize the operations that depend on `b`.
+    /// Returns `self + f(b, c, d)`, where `f` is MD5's first round function. `add_g`, `add_h` and
+    /// `add_i` do the same for the other rounds. `b` is the result of the previous step, so it is
+    /// the last operand to become available. For that reason, implementations minimize the
+    /// operations that depend on `b`.
     ///
     /// # Safety
     /// The CPU must support the instruction set.
@@ -153,17 +154,20 @@ trait Words: Copy {
     /// # Safety
     /// The CPU must support the instruction set.
     unsafe fn add_i(self, b: Self, c: Self, d: Self) -> Self;
-    /// Loads the 16 words of the block at `offset` of each input.
+    /// Loads the 64-byte block at `offset` of each input, transposed: vector `n` of the result
+    /// holds word `n` of every stream.
+    ///
     /// # Safety
     /// The CPU must support the instruction set, and 64 bytes at `offset` from each of the first
     /// `LANES` inputs must be readable.
     unsafe fn load_block(inputs: &[*const u8; LANES_MAX], offset: usize) -> [Self; BLOCK_WORDS];
-    /// Loads state word `word` of the first `LANES` streams into a vector.
+    /// Loads one of the four MD5 state words from each of the first `LANES` streams, one stream per
+    /// lane.
     ///
     /// # Safety
     /// The CPU must support the instruction set.
     unsafe fn gather_state(chains: &[Chain; LANES_MAX], word: usize) -> Self;
-    /// Stores each lane to state word `word` of its stream.
+    /// The inverse of `gather_state`: writes each lane back to the MD5 state of its stream.
     ///
     /// # Safety
     /// The CPU must support the instruction set.
@@ -180,7 +184,7 @@ impl<W: Words> Words for Pair<W> {
 
     #[inline(always)]
     unsafe fn splat(value: u32) -> Self {
-        // SAFETY: guaranteed by the caller, here and below.
+        // SAFETY: guaranteed by the caller, as in all methods of this impl.
         unsafe { Self(W::splat(value), W::splat(value)) }
     }
 
@@ -288,8 +292,8 @@ macro_rules! md5_round {
     };
 }
 
-/// Returns the index of the message word that a step of round 1 uses. The next three functions do
-/// the same for the other rounds.
+/// Returns the index of the message word that a step of round 1 uses. The functions for rounds 2 to
+/// 4 follow.
 const fn round_1_word(step: usize) -> usize {
     step % 16
 }
@@ -314,8 +318,8 @@ unsafe fn advance<W: Words>(
     inputs: &[*const u8; LANES_MAX],
     block_count: usize,
 ) {
-    // SAFETY: guaranteed by the caller; a whole block fits between every offset and `64 *
-    // block_count`.
+    // SAFETY: guaranteed by the caller. The loop reads only the first `block_count` blocks of each
+    // input.
     unsafe {
         let mut chain = [
             W::gather_state(chains, 0),
@@ -347,8 +351,8 @@ unsafe fn advance<W: Words>(
     }
 }
 
-/// Compresses whole blocks of one stream, like [`compress`]. Also continues the CRC-64/NVME
-/// `previous_crc` over `blocks`, and returns the new CRC.
+/// Updates the MD5 state of one stream with whole blocks, like [`compress`]. Also returns the
+/// CRC-64/NVME of the stream so far, where `previous_crc` is the CRC of the bytes before `blocks`.
 pub(crate) fn compress_with_crc(chain: &mut Chain, blocks: &[u8], previous_crc: u64) -> u64 {
     #[cfg(target_arch = "x86_64")]
     if !blocks.is_empty() && is_x86_feature_detected!("pclmulqdq") {
@@ -408,11 +412,12 @@ fn advance_padded_lanes(
     }
 }
 
-/// Defines the MD5 kernel for an instruction set. Generates two wrappers of the generic loop that
-/// enable the target features. One wrapper uses the vector type `$narrow`, and runs if the streams
-/// fit into that type's lanes. Otherwise the wrapper that uses `$wide` runs. `$min_streams` is the
-/// minimum number of streams for which the kernel beats sequential hashing. The type `$kernel` must
-/// only be constructible if the CPU has the features.
+/// Defines the MD5 kernel for an instruction set. The type `$kernel` must only be constructible if
+/// the CPU has the required features.
+///
+/// The kernel uses the vector type `$narrow` if all streams fit into its lanes, and `$wide`
+/// otherwise. `$min_streams` is the minimum number of streams for which the kernel beats sequential
+/// hashing.
 macro_rules! kernel {
     ($kernel:ident, $name:literal, $narrow:ty, $wide:ty, min_streams $min_streams:literal $(, #[$enable:meta])?) => {
         $(#[$enable])?

@@ -1,9 +1,9 @@
 //! Multi-stream MD5 with NEON: 16 streams in four vectors.
 //!
 //! Processing four vectors takes no longer than processing one, because a single vector is limited
-//! by the latency of its dependent instructions. For up to four streams, general-purpose registers
-//! are twice as fast as NEON. Both results come from LLVM's models of Neoverse V2 and N1, and were
-//! not measured on hardware.
+//! by the latency of its dependent instructions. For up to four streams, the kernel uses
+//! general-purpose registers instead, which are twice as fast as NEON there. Both estimates come
+//! from LLVM's scheduling models of Neoverse V2 and N1, and were not measured on hardware.
 
 use std::arch::aarch64::{
     uint32x4_t, vaddq_u32, vbslq_u32, vdupq_n_u32, veorq_u32, vld1q_u32, vornq_u32,

@@ -1,6 +1,6 @@
 //! Portable MD5 without intrinsics, for one stream or four. One stream runs in general-purpose
-//! registers. For four streams, the compiler either vectorizes the code or uses general-purpose
-//! registers, if the architecture has enough of them.
+//! registers. Four streams are either auto-vectorized by the compiler, or also kept in
+//! general-purpose registers if the architecture has enough.
 
 use super::{BLOCK_WORDS, Chain, LANES_MAX, Words, kernel};
 
@@ -55,7 +55,7 @@ impl<const N: usize> Lanes<N> {
         #[cfg(all(target_arch = "x86_64", not(miri)))]
         if N == 1 {
             let mut word = self.0[0];
-            // SAFETY: the assembly is only a comment.
+            // SAFETY: the assembly contains no instructions, only an assembler comment.
             unsafe {
                 std::arch::asm!("/* {0:e} */", inout(reg) word, options(pure, nomem, nostack, preserves_flags));
             }
@@ -91,8 +91,8 @@ impl<const N: usize> Words for Lanes<N> {
 
     #[inline(always)]
     unsafe fn add_g(self, b: Self, c: Self, d: Self) -> Self {
-        // The two terms of `g` have no bits in common, so they can be added separately. Only the
-        // second term depends on `b`.
+        // MD5's round function G is `(c & !d) | (b & d)`. The two terms have no bits in common, so
+        // they can be added separately. Only the second term depends on `b`.
         // SAFETY: uses only portable instructions.
         unsafe { self.add(d.and_not(c)).optimization_barrier().add(d.and(b)) }
     }
@@ -154,7 +154,8 @@ impl<const N: usize> Words for Lanes<N> {
 
 kernel!(Portable4, "portable", WordVector, WordVector, min_streams 3);
 
-/// Compresses the whole blocks of one stream, and ignores any remainder.
+/// Runs the MD5 compression function over the whole 64-byte blocks of `input`, and ignores any
+/// remainder.
 pub(crate) fn compress(chain: &mut Chain, input: &[u8]) {
     let mut chains = [*chain; LANES_MAX];
     let inputs = [input.as_ptr(); LANES_MAX];

@@ -13,8 +13,9 @@ use crate::kernel::x86::crc64::{fold_constants, reduce_to_crc};
 /// Bytes folded into the CRC per step.
 const FOLD_BYTES: usize = size_of::<__m128i>();
 
-/// Compresses the whole blocks of `input`, which must contain at least one block. Also continues
-/// the CRC-64/NVME `previous_crc` over those blocks, and returns the new CRC.
+/// Updates the MD5 state with the whole blocks of `input`, which must contain at least one block.
+/// Returns the CRC-64/NVME of the stream up to the end of those blocks, where `previous_crc` is the
+/// CRC of the bytes before `input`.
 ///
 /// # Safety
 /// The CPU must support PCLMULQDQ.

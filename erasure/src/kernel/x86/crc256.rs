@@ -1,5 +1,5 @@
-//! CRC-64/NVME folding in 32-byte registers, for many streams in parallel, on processors with
-//! VPCLMULQDQ but without AVX-512.
+//! CRC-64/NVME folding in 32-byte registers, with one register of state per shard. For processors
+//! that have VPCLMULQDQ but no AVX-512.
 
 use std::arch::x86_64::{
     __m256i, _mm_xor_si128, _mm256_castsi256_si128, _mm256_clmulepi64_epi128,
@@ -9,7 +9,7 @@ use std::arch::x86_64::{
 use crate::kernel::vector::{Checksum, Vector};
 use crate::kernel::x86::crc64;
 
-/// Whether the CPU supports the required instructions in addition to AVX2.
+/// Whether the CPU supports VPCLMULQDQ and PCLMULQDQ. The caller must check for AVX2.
 pub(super) fn detect() -> bool {
     is_x86_feature_detected!("vpclmulqdq") && is_x86_feature_detected!("pclmulqdq")
 }
@@ -74,7 +74,8 @@ unsafe fn from_lanes([[a, b], [c, d]]: [[i64; 2]; 2]) -> __m256i {
     unsafe { _mm256_set_epi64x(d, c, b, a) }
 }
 
-/// Advances each 128-bit lane of `state` by the fold distance, and adds `next_vector`.
+/// Advances each 128-bit lane of `state` by the bit count that `fold_constants` was computed for,
+/// and XORs `next_vector` into the result.
 ///
 /// # Safety
 /// The CPU must support AVX2 and VPCLMULQDQ.

@@ -45,8 +45,8 @@ pub(in crate::kernel) const fn fold_constants(bits: i32) -> [i64; 2] {
 }
 
 /// Returns the initial folding state. The CRC's initial value is all ones, XORed into the first 8
-/// bytes. That value is shifted back by `vector_bits` bits here, so that the first fold moves it
-/// into place.
+/// bytes. It is shifted back by `vector_bits` bits here, because the first fold advances the state
+/// by that many bits.
 pub(super) const fn seed(vector_bits: i32) -> i64 {
     multiply_by_x_power(u64::MAX, -vector_bits).cast_signed()
 }

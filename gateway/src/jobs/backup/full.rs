@@ -47,8 +47,8 @@ impl FullBackupTask {
     /// Cancels a throttled backup if incremental backups have become impossible, for example after
     /// a metadata group split. Returns the cancelled backup's number.
     ///
-    /// Letting the slow backup continue would block all other backups until it completed. It could
-    /// not even serve as the base of later incremental backups.
+    /// Letting the slow backup continue would leave the cluster without new backups until it
+    /// completed. Even then, it could not serve as the base of later incremental backups.
     pub(super) fn cancel_if_blocking(&mut self, can_take_incremental: bool) -> Option<u64> {
         let is_blocking = self.is_throttled && !can_take_incremental && self.is_running();
         is_blocking.then(|| std::mem::take(self).number())

@@ -1,14 +1,14 @@
-//! Keeps the data referenced by the newest metadata backup readable, independently of any one
-//! gateway.
+//! The backup hold: keeps the object data referenced by the newest metadata backup readable,
+//! independently of any one gateway.
 //!
 //! Without this hold, an object overwritten or deleted since the backup would be unrecoverable
 //! after a loss of the metadata: the object's new version is not in the backup, and its old data
 //! would have been garbage collected.
 //!
 //! A dedicated lease ([`BACKUP_HOLDER`]) therefore acts as a reader that started before the
-//! snapshot. The lease prevents garbage collection of any data that is replaced or deleted later.
-//! The lease's watermark is the log index before which replaced data may be collected. When another
-//! backup completes, the watermark advances to that backup's log indexes.
+//! snapshot. The lease has a watermark in each metadata group, a log index: only data that was
+//! replaced or deleted before it may be collected. When another backup completes, the watermarks
+//! advance to that backup's log indexes.
 //!
 //! If no backup completes for a long time, or a disk is full, the lease is ended to free space. The
 //! next backup creates a new lease.
@@ -92,9 +92,9 @@ impl BackupHold {
 /// Ensures that the lease exists, so that replaced data is held from now on. Must be called before
 /// a backup's snapshot.
 ///
-/// If two backups start concurrently and both find no lease, the later lease ends the earlier one.
-/// Some data that the earlier backup references may then be released. The next backup is not
-/// affected.
+/// If two backups start concurrently and both find no lease, both create one, and granting the
+/// second ends the first. Some data that the earlier backup references may then be garbage
+/// collected. The next backup is not affected.
 pub(super) async fn acquire(gateway: &Gateway) -> Result<(), MetadataError> {
     if let Some(lease) = find_backup_lease(gateway).await?
         && is_alive(gateway, lease).await?
@@ -134,8 +134,8 @@ async fn find_backup_lease(gateway: &Gateway) -> Result<Option<LeaseId>, Metadat
     }
 }
 
-/// Lets the group release data that was replaced before the log index `reads_below`. Repeated and
-/// delayed commands are harmless.
+/// Lets the group garbage collect data that was replaced before the log index `reads_below`.
+/// Repeated and delayed commands are harmless.
 async fn release_data_replaced_before(
     gateway: &Gateway,
     lease: LeaseId,

@@ -29,15 +29,16 @@ const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// After this many backup intervals without a new backup, the deleted data that is retained for the
 /// newest backup is released.
 const HOLD_INTERVAL_COUNT: u32 = 6;
-/// Maximum multiplier of a full backup's timeout. The multiplier grows with each consecutive
-/// abandoned attempt. With a fixed timeout, a backup that is slower than expected would never
-/// complete.
+/// A full backup's timeout is multiplied by the number of consecutive attempts that did not
+/// complete, up to this factor. With a fixed timeout, a backup that is slower than expected would
+/// never complete.
 const TIMEOUT_FACTOR_MAX: u32 = 8;
-/// Lowest expected backup rate. Used to compute how long to wait for another gateway's backup to
-/// finish.
+/// Lowest expected backup rate, in bytes per second. Used to compute how long to wait for another
+/// gateway's backup to finish.
 const MIN_BYTES_PER_SECOND: u64 = 20 << 20;
 
-/// How long data is held for a manual backup if automatic backups are disabled.
+/// How long the deleted data that a manual backup references is retained, if automatic backups are
+/// disabled.
 const MANUAL_BACKUP_HOLD_DURATION: Duration = Duration::from_secs(3600);
 
 /// Takes periodic backups until dropped.
@@ -104,7 +105,7 @@ struct ObservedBackups {
     last_full_started: (u64, Instant),
     /// Full backups started since the last one completed.
     full_backup_attempts: u32,
-    /// Number of this gateway's last failed backup.
+    /// Backup number of this gateway's most recent failed or cancelled attempt.
     last_failed_number: u64,
     /// The current backoff after a failure, and when it ends. Retries are rate-limited because each
     /// attempt may leave chunks behind, which are removed only when a backup completes.
@@ -169,8 +170,8 @@ impl SchedulerTask {
         if can_take_incremental && self.observed_backups.is_due(backups, Instant::now()) {
             match self.gateway.back_up_incremental(series).await {
                 Ok(Some(_)) => {}
-                // A full backup is needed, unless another gateway has taken a backup in the
-                // meantime.
+                // The newest backup is not a usable base, so a full backup is needed, unless
+                // another gateway has taken a newer backup in the meantime.
                 Ok(None) => self.unusable_base_number = newest_number,
                 Err(error) => self.handle_backup_result(backups.last_started + 1, Some(error)),
             }
@@ -231,9 +232,9 @@ impl SchedulerTask {
         tracing::warn!(%error, "metadata backup failed; will retry");
     }
 
-    /// Advances the backup lease, or ends it if the newest backup is too old. If no backup has ever
-    /// completed, the data held for the failed attempts is released after the same period
-    /// (`HOLD_INTERVAL_COUNT`).
+    /// Advances the backup hold to the newest backup, or releases the hold if that backup is older
+    /// than `HOLD_INTERVAL_COUNT` intervals. If no backup has ever completed, the hold that the
+    /// failed attempts left behind is released after the same period.
     async fn update_backup_hold(&mut self, series: &Series) {
         let (now, backups) = (Instant::now(), &series.state.backups);
         let is_newest_recent = self.observed_backups.is_newest_backup_recent(now);
@@ -259,7 +260,7 @@ impl SchedulerTask {
         }
     }
 
-    /// Releases the data retained for the backup if a disk has reported being full.
+    /// Releases the backup hold if a disk has rejected a write as full since the last release.
     async fn release_hold_if_disk_full(&mut self) {
         let rejection_count = self
             .gateway

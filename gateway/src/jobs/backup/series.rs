@@ -1,8 +1,8 @@
 //! Decides whether the next backup can be incremental, and when another full backup is due.
 //!
 //! Full backups are throttled, so that clients do not notice them. Incremental backups (increments)
-//! continue meanwhile. Once a full backup completes, it becomes the base of all increments whose
-//! snapshots are newer than its own.
+//! continue meanwhile. Once a full backup completes, a restore starts from it, and applies the
+//! increments whose snapshots are newer than its own.
 
 use super::backup_positions;
 use crate::gateway::Gateway;
@@ -17,12 +17,13 @@ use tenfour_types::level::INCREMENTAL_BACKUPS_LEVEL;
 /// Maximum number of increments after a full backup. A restore reads all of them, and a damaged one
 /// invalidates its successors.
 const INCREMENTS_MAX: usize = 144;
-/// A new full backup is due when the increments' total size exceeds this fraction (1/N) of the last
-/// full backup's size. A new full backup is then cheaper to restore.
+/// A new full backup is due when the increments' total size exceeds the last full backup's size
+/// divided by this number. Restoring from a new full backup is then cheaper than applying the
+/// increments.
 const INCREMENTS_SIZE_DIVISOR: u64 = 2;
 /// Minimum total size of the increments before their size triggers a full backup.
 const INCREMENTS_BYTES_MIN: u64 = 64 << 20;
-/// Target duration of a full backup, unless the resulting rate would be below
+/// A throttled full backup is paced to take this long, but never runs slower than
 /// `FULL_BACKUP_RATE_MIN`.
 const FULL_TARGET_DURATION: Duration = Duration::from_hours(3);
 /// Minimum rate of a full backup, in bytes per second.
@@ -30,7 +31,7 @@ const FULL_BACKUP_RATE_MIN: u64 = 8 << 20;
 /// Rate, in bytes per second, of a full backup while no increments can be taken.
 const URGENT_FULL_BACKUP_RATE: u64 = 64 << 20;
 
-/// The cluster's record of its backups.
+/// The metadata service's list of backups, and the settings needed to plan the next one.
 pub(super) struct Series {
     pub(super) state: BackupSeries,
     /// Whether incremental backups are supported (cluster feature level 3 and later).
@@ -84,7 +85,8 @@ impl Series {
     }
 
     /// Whether a full backup is needed, because the increments are too many or too large, or
-    /// because the last full backup has lost shards. Backup shards are not repaired.
+    /// because a disk was lost since the last full backup. Repair does not rebuild the shards of
+    /// backups.
     pub(super) fn needs_full_backup(&self, lost_disks: &[DiskId]) -> bool {
         let Some(full_backup) = self.newest_full_backup() else {
             return true;

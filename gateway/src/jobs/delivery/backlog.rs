@@ -1,5 +1,6 @@
-//! Decides which gateway delivers an event backlog, and when. The gateways are ranked for each
-//! backlog. The primary (rank 0) delivers immediately, and the others only if the backlog stalls.
+//! Decides which gateway delivers a backlog (the undelivered event notifications for one event
+//! target), and when. The gateways are ranked for each backlog. The primary (rank 0) delivers
+//! immediately, and the others only if the backlog stalls.
 
 use super::rejections::RejectedEvents;
 use std::collections::BTreeSet;
@@ -13,7 +14,7 @@ use tokio::time::Instant;
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Bounds of the backoff after a failure.
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
-/// A backlog whose target is no longer configured is kept for this long.
+/// How long a backlog is kept without progress if its event target is no longer configured.
 const ABANDONED_BACKLOG_RETENTION: Duration = Duration::from_secs(3600);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -27,7 +28,7 @@ pub(super) enum BacklogAction {
 
 /// This gateway's view of a backlog.
 pub(super) struct BacklogState {
-    /// All events below this number are delivered.
+    /// All events with a lower sequence number have been delivered.
     delivered_below: u64,
     last_progress_at: Instant,
     /// Whether this gateway was the last to advance the backlog.

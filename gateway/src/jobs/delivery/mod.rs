@@ -1,5 +1,6 @@
-//! Delivers events from the metadata groups' outboxes. Each event is delivered at least once, and
-//! events for the same key are delivered in order.
+//! Delivers event notifications from the metadata groups' outboxes, where each group stores the
+//! events that it has yet to send. Each event is delivered at least once, and events for the same
+//! key are delivered in order.
 //!
 //! An outbox has one *backlog* (queue) per event target, so an unavailable target delays only its
 //! own events. Backlogs are distributed among the live gateways. Two gateways may briefly deliver
@@ -37,13 +38,14 @@ use xxhash_rust::xxh3::xxh3_64;
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Interval between polls while no bucket has a notification configuration.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(60);
-/// Interval between checks of the cached bucket configuration.
+/// Interval between checks of the cached configuration for a new notification rule, which ends an
+/// idle wait early.
 const CONFIG_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the list of live gateways is cached.
 const LIVE_GATEWAYS_TTL: Duration = Duration::from_secs(10);
 /// A gateway that has sent no heartbeat for this long is considered dead.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(45);
-/// Number of events read at once.
+/// Number of events that are read from a backlog, and delivered, as one page.
 const PAGE_SIZE: u32 = 500;
 /// Number of lanes per backlog. Lanes send concurrently, but each sends one event at a time. Events
 /// for the same key use the same lane, which keeps them in order.
@@ -86,9 +88,10 @@ struct DeliveryTask {
 
 /// Result of delivering one page.
 struct PageOutcome {
-    /// All events below this number are delivered.
+    /// All events with a lower sequence number have been delivered or dropped.
     delivered_below: u64,
-    /// Numbers of the events beyond `delivered_below` that were also delivered.
+    /// Sequence numbers of the later events that were delivered or dropped although an earlier one
+    /// failed.
     delivered_out_of_order: BTreeSet<u64>,
     rejections: RejectedEvents,
     /// Whether any event remains undelivered because of an error.
@@ -212,7 +215,8 @@ impl DeliveryTask {
         Ok(())
     }
 
-    /// Starts delivering a page of a backlog, if it is this gateway's turn.
+    /// Starts delivering a page of a backlog if it is this gateway's turn, or discarding a page if
+    /// the backlog's event target no longer exists.
     fn start_delivery(&mut self, backlog_id: BacklogId, backlog: Backlog) {
         let now = Instant::now();
         let state = self
@@ -327,7 +331,8 @@ struct LaneOutcome {
     accepted_events: Vec<u64>,
     /// Events that the target rejected.
     rejected_events: Vec<u64>,
-    /// Errors by event number: those of the rejected events, and the one that stopped the lane.
+    /// Errors by event sequence number: one for each rejected event, and one for the event that
+    /// stopped the lane.
     errors: Vec<(u64, SendError)>,
 }
 
@@ -409,8 +414,9 @@ impl PageWorker<'_> {
         })
     }
 
-    /// Sends a lane's events in order, and stops at the first failure. Continues past an event that
-    /// has been rejected for a long time (see [`RejectedEvents::is_overdue`]).
+    /// Sends a lane's events in order, and stops at the first failure. The exception is an event
+    /// that the target has kept rejecting for a long time (see [`RejectedEvents::is_overdue`]): the
+    /// lane continues past it.
     async fn send(&self, events: Vec<&Event>, rejections: &RejectedEvents) -> LaneOutcome {
         let (targets, counters): (&EventTargets, &Arc<Counters>) = (
             &self.gateway.shared.event_targets,
@@ -438,7 +444,7 @@ impl PageWorker<'_> {
         outcome
     }
 
-    /// Drops a page of events whose target no longer exists.
+    /// Drops a page of events whose event target is no longer configured.
     async fn discard(&self, backlog: &Backlog) -> Result<PageOutcome, MetadataError> {
         let EventPage { events, .. } =
             read_event_page(self.gateway.metadata(), self.group, self.target, PAGE_SIZE).await?;

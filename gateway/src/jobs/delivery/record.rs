@@ -25,7 +25,8 @@ pub(super) fn format_message(event: &Event, region: &str) -> Bytes {
         object.insert("versionId".into(), event.version.to_string().into());
     }
     object.insert("sequencer".into(), format!("{:016X}", event.number).into());
-    // Amazon's parsers require an IP address, or the name that S3 uses for its own actions.
+    // The AWS SDKs' event parsers require either an IP address here, or the name that S3 uses for
+    // its own actions.
     let source_address = match details.kind {
         EventKind::Expired | EventKind::ExpiredMarkerCreated => "s3.amazonaws.com",
         _ if details.address.is_empty() => "0.0.0.0",

@@ -1,12 +1,13 @@
-//! Tracks events that a target rejects while it accepts others. Such events are eventually dropped,
-//! because they would otherwise block later events forever.
+//! Tracks events that an event target rejects while it accepts others. Such events are eventually
+//! dropped, because they would otherwise block later events forever.
 //!
 //! An event is dropped only if the target has actually accepted another event; the status code
 //! alone is not trusted. A target with a wrong token or address rejects everything, in which case
 //! all events wait until its configuration is fixed.
 //!
 //! If all remaining events are queued behind a rejected event, the target gets no chance to accept
-//! one. The queued events are then tried out of order, with one more event on each attempt.
+//! one. So once the rejected event is overdue, the events behind it are sent out of order, up to
+//! the next failure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,7 +22,7 @@ const REJECTED_DURATION_BEFORE_DROP: Duration = Duration::from_secs(60);
 /// The rejected events of one backlog.
 #[derive(Default)]
 pub(super) struct RejectedEvents {
-    /// Keyed by event number.
+    /// Events that were rejected but not dropped, by sequence number.
     pending_rejections: BTreeMap<u64, RejectionHistory>,
     /// Dropped events that have not yet been removed from the backlog.
     dropped_events: BTreeSet<u64>,
@@ -35,8 +36,8 @@ struct RejectionHistory {
 }
 
 impl RejectedEvents {
-    /// Whether this event has been rejected for long enough that later events may be tried ahead of
-    /// it.
+    /// Whether one more rejection would make this event old enough, and often enough rejected, to
+    /// be dropped. Later events may then be sent ahead of it.
     pub(super) fn is_overdue(&self, event_number: u64, now: Instant) -> bool {
         let is_overdue = |rejection: &RejectionHistory| {
             rejection.attempts + 1 >= ATTEMPTS_BEFORE_DROP
@@ -61,8 +62,8 @@ impl RejectedEvents {
             .copied()
             .filter(|number| self.is_overdue(*number, now))
             .collect();
-        // Update only the events that were rejected in earlier attempts. For an event that is first
-        // rejected in this attempt, the other events may have been accepted before the target
+        // Credit `any_accepted` only to events that were already rejected in an earlier attempt. If
+        // an event is first rejected now, the others may have been accepted just before the target
         // started to reject everything.
         self.pending_rejections
             .values_mut()

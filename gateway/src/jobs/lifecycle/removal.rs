@@ -16,8 +16,9 @@ use tenfour_ops::transfer::{AccessError, Authorize, AuthorizedBucket};
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{Attributes, ObjectKey, VersionRef};
 
-/// A bucket and a snapshot of its lifecycle rules. It also authorizes removals: once a rule change
-/// has been acknowledged, a removal based on the old rules is rejected.
+/// A bucket and a snapshot of its lifecycle rules. As the authorizer of removals, it denies them if
+/// the bucket's rules differ from the snapshot. No removal based on the old rules can therefore
+/// commit after a rule change has been acknowledged.
 pub(super) struct BucketWithRules {
     pub(super) bucket: Bucket,
     pub(super) settings: Arc<BucketSettings>,
@@ -115,9 +116,9 @@ impl Removal {
         // Make the removal conditional on the tags, since the rule may no longer match if the tags
         // change.
         let tags = rules.uses_tags().then(|| entry.attributes.tags.clone());
-        // The metadata group decides whether a delete marker is created. The event kind must still
-        // be predicted here, because notification rules distinguish an expiry that creates a marker
-        // from one that does not.
+        // The metadata group decides whether a delete marker is created, and sets the event kind
+        // accordingly. The kind is predicted here only to select the notification rule, since rules
+        // distinguish an expiry that creates a marker from one that does not.
         let creates_delete_marker = is_current_version && bucket.has_versions();
         let event_kind = if creates_delete_marker {
             EventKind::ExpiredMarkerCreated

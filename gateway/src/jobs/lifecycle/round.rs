@@ -21,8 +21,8 @@ use tenfour_types::{
 };
 use tokio::time::{Instant, sleep};
 
-/// Pause after a page, as a multiple of its query time. `REMOVAL_PAUSE_FACTOR` is the equivalent
-/// for the time spent on removals.
+/// After each page, the scan pauses for this multiple of the page's query time, plus
+/// `REMOVAL_PAUSE_FACTOR` times the time spent on its removals.
 const PAGE_PAUSE_FACTOR: u32 = 9;
 const REMOVAL_PAUSE_FACTOR: u32 = 1;
 /// Maximum pause between pages.
@@ -161,8 +161,8 @@ impl<'a> DailyScan<'a> {
                 .collect();
             self.remove_and_pause(bucket_rules, removals, row_count, elapsed)
                 .await?;
-            // Record progress only up to the last fully scanned key, since the page's last key may
-            // have more versions.
+            // Record progress only up to the last key whose versions were all scanned. The page's
+            // last key may have more versions on the next page.
             if let Some(key) = last_complete_key.and_then(|key| ObjectKey::new(&key).ok()) {
                 self.progress.after = Some(key);
             }
@@ -267,8 +267,8 @@ impl<'a> DailyScan<'a> {
         Ok(())
     }
 
-    /// Periodically saves the progress, refreshes cluster time, and checks that the group is still
-    /// assigned to this gateway.
+    /// If the checkpoint interval has elapsed, saves the progress, refreshes cluster time, and
+    /// checks that the group is still assigned to this gateway.
     async fn checkpoint_if_due(&mut self) -> Result<(), ScanError> {
         if self.last_checkpoint_at.elapsed()
             < CHECKPOINT_INTERVAL

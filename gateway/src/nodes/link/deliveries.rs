@@ -46,7 +46,7 @@ impl PendingDelivery {
 
 impl Link {
     /// Asks the node which transports it can use to reach clients. Sends the request once per
-    /// connection. Requires `DIRECT_READS_LEVEL`.
+    /// connection. The cluster's feature level must be at least `DIRECT_READS_LEVEL`.
     pub(crate) fn request_client_access(&self) {
         if !self
             .has_requested_client_access
@@ -103,7 +103,8 @@ impl Link {
             self.connection.post_send(message).now_or_never(),
             Some(Ok(_))
         );
-        // If the entry is gone, the connection has just failed and the inbox was already notified.
+        // If the entry is gone, the connection has just failed and the error is already in the
+        // inbox. Return `Ok` then, so that it is not reported twice.
         if !is_posted && self.state.lock().deliveries.remove(&request_id).is_some() {
             return Err(NodeError::Busy);
         }
@@ -127,7 +128,8 @@ impl Link {
     }
 }
 
-/// Returns false for a socket on another host: a gateway's `shm` clients share its host.
+/// Returns false for a shared-memory (`shm`) socket on another host. Clients that use `shm` run on
+/// the gateway's host, so they could not reach it.
 fn is_reachable_by_clients(advertised_endpoint: &str) -> bool {
     advertised_endpoint
         .parse::<AdvertisedEndpoint>()

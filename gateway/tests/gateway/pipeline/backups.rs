@@ -16,7 +16,7 @@ async fn data_in_newest_backup_is_retained_until_next_backup() {
     let gateway = cluster.gateway().await;
     put(&gateway, "b", pattern(3, 200_000)).await.unwrap();
     // Wait for the gateway to publish its stripe watermark (the id below which all its stripes are
-    // committed or abandoned). The watermark is published every second.
+    // committed or abandoned), which it does every second.
     sleep(Duration::from_secs(3)).await;
     put(&gateway, "c", pattern(4, 200_000)).await.unwrap();
     assert_eq!(

@@ -1,5 +1,5 @@
-//! Tests reads from connected nodes that report overload or never respond. Mock nodes count the
-//! fetches.
+//! Tests reads from nodes that stay connected, but report overload or never respond. Those nodes
+//! are mocks, which count the fetch requests that they receive.
 
 use crate::support::harness::{Cluster, assert_reads_back, cluster_key, pattern, put};
 use bytes::Bytes;

@@ -139,8 +139,8 @@ async fn large_object_is_served_from_cached_pages_and_nodes() {
         let range = ReadRange::From(start as u64, Some(end as u64));
         assert!(read(&gateway, "weights", range).await.unwrap() == body[start..end]);
     };
-    // Read an unaligned range that spans two stripes twice, so that it is cached. The first read of
-    // the whole object then hits those cached pages.
+    // The cache admits a range on its second read, so read this one twice. It is unaligned and
+    // spans two stripes. The first read of the whole object then hits the cached pages.
     for _ in 0..2 {
         assert_range_reads_back((7 << 20) + 5, (13 << 20) - 9).await;
     }

@@ -24,8 +24,8 @@ const MIB: usize = 1 << 20;
 /// Plaintext bytes in a full stripe.
 const STRIPE_PLAINTEXT_BYTES: usize = STRIPE_DATA_BYTES_MAX / (64 << 10) * PACKAGE_PLAINTEXT_BYTES;
 
-/// A request body to encrypt. The other fields are its data key, and the address range of the
-/// gateway's pool, which nodes can access and which must never hold plaintext.
+/// A request body to encrypt: the plaintext, its data key, and the address range of the gateway's
+/// buffer pool. Nodes can access that pool, so it must never hold plaintext.
 struct EncryptedBody(Body, DataKey, Range<usize>);
 
 #[async_trait::async_trait]
@@ -429,7 +429,8 @@ async fn small_encrypted_and_unencrypted_objects_share_stripes() {
     }
 }
 
-/// Counts the occurrences of `text` on the nodes' disks.
+/// Counts the occurrences of `text` on the nodes' disks. It uses `corrupt` only to get at the
+/// files' bytes, and changes nothing.
 fn count_occurrences_on_disks(cluster: &Cluster, text: &[u8]) -> usize {
     let mut occurrences = 0;
     for disk in cluster.disks.values() {

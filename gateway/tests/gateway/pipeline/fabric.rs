@@ -1,5 +1,6 @@
-//! Tests transport selection. A gateway uses the best available transport to each node and reports
-//! which one it used. It never falls back from an explicitly configured transport.
+//! Tests transport selection. A gateway uses the best available transport to each node, and reports
+//! which one it used. If a transport is configured explicitly, the gateway never falls back to
+//! another.
 
 use crate::support::harness::{Cluster, Root, assert_reads_back, pattern, put};
 use std::time::{Duration, Instant};
@@ -37,11 +38,11 @@ async fn each_node_uses_best_available_transport() {
     let cluster = Cluster::start_with_shm_and_tcp(14, |node_id, mut endpoints| {
         let socket_path = endpoints[0].split_once(":/").unwrap().1.to_owned();
         match node_id {
-            // Node 0 advertises a socket on another host. The gateway must not try it, although the
-            // same path exists on this host.
+            // Node 0 advertises its shared-memory socket as being on another host. The gateway must
+            // not try it, although the same path exists on this host.
             0 => endpoints[0] = format!("shm@0123456789abcdef:/{socket_path}"),
-            // Node 1 advertises node 2's socket. The gateway connects to that socket and finds the
-            // wrong node id.
+            // Node 1 advertises node 2's socket. The gateway connects to that socket, finds the
+            // wrong node id, and falls back to TCP.
             1 => endpoints[0] = endpoints[0].replace("node-1.sock", "node-2.sock"),
             _ => {}
         }
@@ -80,8 +81,8 @@ async fn each_node_uses_best_available_transport() {
         put_and_get_transports(&tcp_gateway, "tcp").await,
         ("tcp".to_owned(), "tcp".to_owned())
     );
-    // Two nodes are unreachable over shared memory. A gateway configured for that transport treats
-    // them as down instead of falling back to TCP.
+    // Nodes 0 and 1 are unreachable over shared memory. A gateway configured for that transport
+    // treats them as down instead of falling back to TCP.
     let shm_gateway = start_gateway(&cluster, Fabric::Only(Provider::Shm))
         .await
         .unwrap();
@@ -106,7 +107,7 @@ async fn gateway_switches_back_to_better_transport_when_it_recovers() {
     std::fs::rename(&hidden_socket, cluster.socket_path(5)).unwrap();
     let deadline = Instant::now() + Duration::from_secs(20);
     let mut attempt = 0;
-    // No request fails while the connection is replaced.
+    // Keep sending requests: none may fail while the gateway replaces the connection.
     while put_and_get_transports(&gateway, &format!("meanwhile-{attempt}")).await
         != ("shm".to_owned(), "shm".to_owned())
     {

@@ -25,8 +25,8 @@ use tenfour_types::{
 };
 
 const MIB: usize = 1 << 20;
-/// An object of this size is too large to be packed as a small object, so its stripe has all 14
-/// shards.
+/// An object of this size is too large to be packed into a shared stripe, so it gets its own stripe
+/// with all 14 shards.
 const FULL_WIDTH_OBJECT_BYTES: usize = 300_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -117,7 +117,7 @@ async fn with_four_dead_nodes_reads_succeed_and_writes_store_all_shards() {
 }
 
 /// A disk that was marked as poisoned (unreliable) after a transient fault still holds its shards.
-/// If more than four disks are poisoned, a read has to fetch shards from poisoned disks.
+/// Reads normally avoid such disks, but must use them if more than four are poisoned.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn poisoned_disks_are_read_when_too_many_to_avoid() {
     let cluster = Cluster::start(14, 1).await;
@@ -226,8 +226,8 @@ async fn write_is_hedged_instead_of_waiting_for_slow_node() {
             .map(|row| row.shards().count())
             .collect::<Vec<_>>()
     );
-    // Once the node responds again, the gateway gets the node's staging slots back and sends it
-    // shards as before.
+    // Once the node responds again, the gateway regains its staging slots (the node's receive
+    // buffers for shards), and sends it shards as before.
     cluster.set_flush_delay(6, Duration::ZERO);
     let wait_for_regained_slots = async {
         while gateway.free_staging_slot_count() < 14 * 16 {
@@ -257,8 +257,8 @@ async fn gateway_with_one_staging_slot_per_node_uses_both_disks_of_a_node() {
     // Prevent hedging, however slow the machine is.
     (config.min_hedge_delay, config.max_hedge_delay) =
         (Duration::from_secs(20), Duration::from_secs(20));
-    // The first two gateways take all of each node's shared staging slots. The third gateway gets
-    // only the one slot that every gateway is guaranteed.
+    // The first two gateways take all of each node's shared staging slots (receive buffers for
+    // shards). The third gateway gets only the one slot that every gateway is guaranteed.
     let _other_gateways = [cluster.gateway().await, cluster.gateway().await];
     let gateway = cluster.gateway_with(config).await;
     for seed in 0..4 {
@@ -288,11 +288,11 @@ async fn gateway_gets_more_slots_after_others_leave() {
     for other_gateway in other_gateways {
         other_gateway.shutdown().await;
     }
-    // The gateway replaces its connection to a node only if the new connection has more staging
-    // slots.
+    // The gateway periodically opens a new connection to each node, and switches to it only if it
+    // has more staging slots.
     let wait_for_more_slots = async {
         while gateway.free_staging_slot_count() < 14 * usize::from(STAGING_SLOTS_PER_PEER) / 2 {
-            // No request fails while connections are replaced.
+            // Keep sending requests: none may fail while the gateway replaces its connections.
             round_trip(&gateway, "object", 1, 100_000).await;
         }
     };
@@ -311,8 +311,9 @@ async fn hung_disk_does_not_affect_sibling_disks() {
     tokio::time::sleep(Duration::from_millis(300)).await;
     cluster.set_flush_delay(4, Duration::from_secs(12));
     let map = gateway.metadata().map();
-    // Whether the shard assigned to `disk` is actually stored there. `None` if the placement group
-    // assigns none of the stripe's shards to that disk.
+    // Whether the stripe's shard that is assigned to `disk` was written there, and not to a
+    // substitute disk. `None` if the placement group assigns none of the stripe's shards to that
+    // disk.
     let is_on_assigned_disk = |row: &StripeRow, disk| {
         let index = row
             .shards()
@@ -331,7 +332,8 @@ async fn hung_disk_does_not_affect_sibling_disks() {
             .unwrap();
         seed += 1;
     }
-    // Send no requests for a while, so that the gateway hears nothing from the node.
+    // Send no requests for a while, so that the hung write is the gateway's only outstanding
+    // traffic with the node.
     tokio::time::sleep(Duration::from_secs(1)).await;
     for seed in 0..16 {
         put(&gateway, &format!("later-{seed}"), pattern(seed, 100_001))
@@ -590,7 +592,7 @@ async fn slow_client_does_not_time_out_reconstruction_of_damaged_shards() {
         .await
         .unwrap();
     let mut actual = object.body.next().await.unwrap().unwrap().to_vec();
-    // Reading the first chunk started the prefetch of the second stripe. Pause for the whole read
+    // Reading the first chunk started the read-ahead of the second stripe. Pause for the whole read
     // timeout.
     tokio::time::sleep(Duration::from_secs(4)).await;
     while let Some(bytes) = object.body.next().await {
@@ -643,8 +645,8 @@ async fn fetched_data_is_delivered_while_metadata_is_down() {
     let gateway = cluster.gateway_with(config).await;
     let body = pattern(1, MIB);
     put(&gateway, "object", body.clone()).await.unwrap();
-    // Rewrite the manifest with one more extent than a lookup returns, so that the GET needs a
-    // second lookup.
+    // Rewrite the manifest with one extent more than a metadata lookup can return, so that the GET
+    // needs a second lookup.
     let row = cluster.stripes().await.remove(0);
     let make_extent = |number| Extent {
         stripe: row.id,
@@ -751,7 +753,8 @@ async fn stripe_becomes_garbage_if_put_is_cancelled_before_its_commit_is_rejecte
     body.delay_per_read = Some(Duration::from_millis(1));
     let mut put_future = Box::pin(gateway.put(&Root, object_destination("object"), &mut body));
     assert!((&mut put_future).now_or_never().is_none());
-    // The PUT was authorized before this configuration change, so its commit is rejected.
+    // The PUT was authorized before this configuration change, so the metadata service will reject
+    // its commit as stale.
     let name = BucketName::new("another").unwrap();
     cluster
         .run_command(ClusterCommand::CreateBucket {
@@ -791,8 +794,9 @@ async fn stripe_becomes_garbage_if_put_is_cancelled_before_its_commit_is_rejecte
         .expect("the cancelled PUT's stripe was not marked as garbage");
 }
 
-/// A codec that flips a bit in one parity shard before computing the shard's checksums. If
-/// `corrupts_reconstruction` is set, it also flips a bit in reconstructed data.
+/// A codec that flips a bit in one parity shard before computing the shard's checksums, so that the
+/// checksums do not reveal the error. If `corrupts_reconstruction` is set, it also flips a bit in
+/// reconstructed data.
 #[derive(Default, Debug)]
 struct FaultyCodec {
     bad_parity_index: usize,

@@ -1,6 +1,6 @@
-//! Tests writes to a cluster with full disks. With full disks, a stripe may span fewer nodes. A PUT
-//! is rejected if full disks would leave its stripes unable to survive the loss of two nodes (or of
-//! one node, if many nodes are down).
+//! Tests writes to a cluster with full disks. Shards go to substitute disks instead, so a stripe
+//! may span fewer nodes. A PUT is rejected if its stripes could then not survive the loss of two
+//! nodes (or of one node, if many nodes are down).
 
 use crate::support::harness::{Cluster, assert_reads_back, pattern, put};
 use tenfour_gateway::Gateway;
@@ -19,7 +19,8 @@ fn fill_disks(cluster: &Cluster, disk_ids: std::ops::RangeInclusive<u32>) {
 }
 
 /// Stores objects until some stripe has at least `min_substituted_shards` shards on substitute
-/// disks, or a PUT is rejected. Returns the rejected PUT's error, if any.
+/// disks, or a PUT is rejected. Returns the rejected PUT's error, if any. Pass 15, more than a
+/// stripe has, to continue until a rejection.
 async fn store_until_substitutes_used(
     cluster: &Cluster,
     gateway: &Gateway,

@@ -9,9 +9,9 @@ use tenfour_placement::Tolerance;
 
 const OBJECT_BYTES: usize = 10 << 20;
 
-/// Makes a disk full, then stores objects. Returns the error of the first rejected PUT. On the
-/// first call, when no stripe uses substitute disks yet, it stops early and returns `None` once two
-/// stripes use them.
+/// Makes a disk full, then stores objects until a PUT is rejected, and returns its error. If no
+/// stripe used substitute disks before the call, it instead returns `None` as soon as two stripes
+/// use them.
 async fn fill_disk_and_store_objects(
     cluster: &Cluster,
     gateway: &Gateway,
@@ -51,8 +51,8 @@ async fn fill_disk_and_store_objects(
     );
 }
 
-/// Asserts that stripes keep `expected_tolerance` while one of `full_disks` is full. Once both
-/// disks are full, that tolerance cannot be met, so PUTs must be rejected.
+/// Asserts that stripes keep `expected_tolerance` while only the first of `full_disks` is full.
+/// Once both are full, that tolerance cannot be met, so PUTs must be rejected.
 async fn assert_tolerance_kept_or_put_rejected(
     cluster: Cluster,
     full_disks: [u32; 2],

@@ -52,7 +52,8 @@ async fn objects_of_every_size_read_back_and_have_all_their_shards() {
     gateway.shutdown().await;
 }
 
-/// With more than 64 nodes, a gateway connects to a node only when it needs it.
+/// With more than 64 nodes, a gateway leaves each node dormant (unconnected) until a request needs
+/// it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shards_on_dormant_nodes_are_verified() {
     let cluster = Cluster::start(65, 1).await;
@@ -528,7 +529,7 @@ async fn parts_become_one_object_and_can_be_read_alone() {
 async fn requests_that_together_exceed_the_pool_all_finish() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
-    // The pool holds only two full stripes plus the spare buffers.
+    // The memory pool holds only two full stripes, plus the gateway's spare buffers.
     config.pool_bytes = 36 * MIB;
     let gateway = cluster.gateway_with(config).await;
     let requests = (0..8).map(|number| {
@@ -546,8 +547,8 @@ async fn requests_that_together_exceed_the_pool_all_finish() {
 async fn slow_uploads_leave_memory_for_others_and_finish() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
-    // The pool holds only two full stripes plus the spare buffers. A slow upload takes 10 s per
-    // stripe.
+    // The memory pool holds only two full stripes, plus the gateway's spare buffers. A slow upload
+    // takes 10 s per stripe, which is longer than `memory_timeout`.
     config.pool_bytes = 36 * MIB;
     config.memory_timeout = Duration::from_secs(6);
     let gateway = cluster.gateway_with(config).await;
@@ -589,7 +590,7 @@ async fn slow_uploads_leave_memory_for_others_and_finish() {
 async fn readers_that_pause_leave_memory_for_others_and_finish() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
-    // The pool holds only two full stripes plus the spare buffers.
+    // The memory pool holds only two full stripes, plus the gateway's spare buffers.
     config.pool_bytes = 36 * MIB;
     config.memory_timeout = Duration::from_secs(60);
     let gateway = cluster.gateway_with(config).await;
@@ -636,15 +637,15 @@ async fn slow_steady_readers_leave_memory_for_others() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
     config.pool_bytes = 36 * MIB;
-    // The slow readers do not free enough memory within this timeout, so the gateway has to reclaim
-    // it from them.
+    // The slow readers will not free enough memory within this timeout by themselves, so the
+    // gateway has to reclaim it from them.
     config.memory_timeout = Duration::from_secs(30);
     let gateway = cluster.gateway_with(config).await;
     let body = pattern(1, 25 * MIB);
     put(&gateway, "object", body.clone()).await.unwrap();
     let key = ObjectKey::new("object").unwrap();
-    // Hold chunks until client connections pin as much pool memory as they are allowed to. The
-    // gateway then copies further data out of the pool.
+    // Hold chunks until they reach the limit on pool memory that client connections may pin. The
+    // gateway then gives further readers copies of their data instead of pool buffers.
     let mut object_reader = gateway
         .get(&Root, &key, ReadRange::From(0, Some(10 * MIB as u64)))
         .await
@@ -732,7 +733,8 @@ async fn fourteen_slow_nodes_are_awaited_in_parallel() {
             "the flushes did not run in parallel: the fastest fan-out took {min_fanout_time:?}"
         );
         let nanos_before = gateway.counters().fanout.wall_nanos.load(Ordering::Relaxed);
-        // This object is too large to be packed as a small object, so its stripe has all 14 shards.
+        // This object is too large to be packed into a shared stripe, so it gets its own stripe
+        // with all 14 shards.
         put(&gateway, "object", pattern(2, 300_000)).await.unwrap();
         let fanout_time = Duration::from_nanos(
             gateway.counters().fanout.wall_nanos.load(Ordering::Relaxed) - nanos_before,

@@ -129,7 +129,7 @@ async fn assert_failover(failed_link_state: LinkState) {
     config.fabric = Fabric::Only(Provider::Tcp);
     config.fabric_upgrade_interval = Duration::from_millis(300);
     config.node_down_timeout = Duration::from_secs(2);
-    // Set a long transport timeout, so that the gateway's own failure detection has to notice the
+    // Set a long transport timeout, so that only the gateway's own failure detection can notice the
     // silent link.
     config.tunables.operation_timeout = Duration::from_secs(600);
     let gateway = cluster.gateway_with(config).await;

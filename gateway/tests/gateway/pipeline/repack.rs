@@ -1,5 +1,5 @@
-//! Tests repacking of small objects that are alone in their stripe, or whose stripe holds mostly
-//! deleted data.
+//! Tests repacking, which moves small objects into new shared stripes if they are alone in their
+//! stripe, or if their stripe holds mostly deleted data.
 
 use crate::support::harness::{Body, Cluster, Root, assert_reads_back, pattern, put};
 use futures::future::join_all;

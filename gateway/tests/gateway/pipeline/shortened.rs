@@ -1,5 +1,6 @@
-//! Tests shortened stripes, which have fewer than 10 data shards: objects that are alone in their
-//! stripe, small clusters, and restriping.
+//! Tests shortened stripes, which have fewer than 10 data shards. They are used for a small object
+//! that is alone in its stripe, and in clusters with few nodes. Also tests restriping, which
+//! rewrites an object with fewer data shards per stripe.
 
 use crate::support::harness::{Cluster, Root, assert_reads_back, pattern, put, round_trip};
 use futures::future::join_all;
@@ -14,8 +15,9 @@ use tokio::time::{sleep, timeout};
 
 const MIB: usize = 1 << 20;
 
-/// Sets the number of node losses that an empty cluster must survive. The test nodes run no repair,
-/// so this function itself marks the resulting placement group slot moves as complete.
+/// Sets the number of node losses that the cluster must survive. That reassigns placement group
+/// slots to other disks. The test nodes run no repair, so this function marks those moves as
+/// complete without moving any data.
 async fn set_tolerated_node_losses(cluster: &Cluster, node_losses: u8) {
     cluster
         .run_command(ClusterCommand::SetNodeLosses { node_losses })
@@ -65,7 +67,7 @@ async fn small_clusters_serve_reads_and_writes_after_tolerated_node_losses() {
         let mut cluster = Cluster::start(node_count, 1).await;
         set_tolerated_node_losses(&cluster, node_losses).await;
         let gateway = cluster.gateway_that_never_hedges().await;
-        // Together, the small objects are too large for one 2+4 stripe.
+        // Together, the small objects are too large for one stripe of 2 data and 4 parity shards.
         let sizes = [1, 4096, 9 * MIB].into_iter().chain([256 << 10; 40]);
         let objects: Vec<_> = (0..)
             .zip(sizes)
@@ -96,8 +98,9 @@ async fn small_clusters_serve_reads_and_writes_after_tolerated_node_losses() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_reader_and_handle_follow_an_object_that_is_restriped() {
     let mut cluster = Cluster::start(4, 1).await;
-    // Lay out the placement groups for 4+4 stripes while the cluster is empty. Then lower the
-    // tolerance again, so that the object is stored as 10+4.
+    // While the cluster is empty, lay out the placement groups to survive two node losses (4+4
+    // stripes), so that no slots have to move later. Then lower the tolerance again, so that the
+    // object is stored as 10+4.
     set_tolerated_node_losses(&cluster, 2).await;
     set_tolerated_node_losses(&cluster, 1).await;
     let read_renewal_interval = Duration::from_millis(50);

@@ -315,7 +315,8 @@ async fn slow_large_uploads_leave_memory_for_small_ones() {
         })
         .collect();
     tokio::time::sleep(Duration::from_millis(300)).await;
-    // Wait less than the gateway's memory timeout.
+    // This is shorter than the gateway's memory timeout, so a PUT that has to wait for memory fails
+    // the test.
     let put_timeout = Duration::from_secs(10);
     for size in [4096, 65_536, 262_144] {
         let small_put = put(&gateway, "quick", pattern(2, size));

@@ -1,4 +1,5 @@
-//! A test client with its own SigV4 signing, so that tests can also sign incorrectly.
+//! An HTTP test client with its own SigV4 implementation, so that tests can also send incorrectly
+//! signed requests.
 
 use aws_lc_rs::digest::{SHA256, digest};
 use aws_lc_rs::hmac;
@@ -97,7 +98,7 @@ impl TestRequest {
     }
 
     /// Signs for a service other than S3. Call this after setting the body: other services require
-    /// a signed payload, so the body is hashed here.
+    /// a signed payload, so this method hashes the body.
     pub fn service(mut self, service: &'static str) -> Self {
         self.payload_hash = hex::encode(digest(&SHA256, &self.body));
         Self { service, ..self }

@@ -1,5 +1,6 @@
-//! An in-process cluster: metadata replicas on loopback TCP, nodes over shared memory with
-//! fault-injecting disks, and gateways. Uses only public interfaces.
+//! An in-process test cluster: metadata replicas on loopback TCP, nodes that are reached over
+//! shared memory and have fault-injecting disks, and gateways. It uses only the crates' public
+//! interfaces.
 
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -51,7 +52,8 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts a cluster whose nodes are reached over shared memory.
+    /// Starts a cluster with `replica_count` metadata replicas, and a bucket named `bucket`. Its
+    /// nodes are reached over shared memory.
     pub async fn start(node_count: u32, replica_count: u64) -> Self {
         Self::start_with_options(
             node_count,
@@ -113,7 +115,8 @@ impl Cluster {
         Self::start_with_options(node_count, 1, 1, listen_on_tcp, alter_endpoints).await
     }
 
-    /// Starts a cluster whose nodes' configurations are changed by `configure_node`.
+    /// Starts a cluster, and calls `configure_node` on each node's configuration before the node
+    /// starts.
     pub async fn start_configured(node_count: u32, configure_node: fn(&mut NodeConfig)) -> Self {
         Self::start_with_options(node_count, 1, 1, configure_node, |_, endpoints| endpoints).await
     }
@@ -307,8 +310,8 @@ impl Cluster {
         gateway
     }
 
-    /// Deletes each metadata replica's change logs. They record the changed rows, and incremental
-    /// backups are built from them.
+    /// Deletes each metadata replica's change logs: the lists of changed rows from which
+    /// incremental backups are built.
     pub fn delete_change_logs(&self) {
         for replica in 1..=self.metadata_servers.len() {
             let dir = self.dir.path().join(format!("meta-{replica}"));
@@ -391,7 +394,8 @@ impl Body {
         }
     }
 
-    /// Declares a size that is `missing_bytes` larger than the body.
+    /// Declares a size that is `missing_bytes` larger than the data, so that the body appears to
+    /// end early.
     pub fn truncated(mut self, missing_bytes: u64) -> Self {
         self.size += missing_bytes;
         self

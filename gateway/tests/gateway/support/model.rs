@@ -1,4 +1,5 @@
-//! A minimal in-memory reference backend for testing the gateway's front ends.
+//! `Model`, a minimal in-memory implementation of `Backend` for testing the gateway's front ends
+//! without a cluster.
 
 use bytes::Bytes;
 use md5::{Digest as _, Md5};
@@ -31,10 +32,11 @@ use tenfour_types::{
     MetaGroupId, ObjectKey, UploadId, VersionId, VersionRef,
 };
 
-/// Reads of keys with this suffix fail midway.
+/// Reads of keys with this suffix fail at their last chunk.
 pub const READ_FAILS_SUFFIX: &str = ".breaks";
-/// Writes to keys with this suffix fail unless their data arrives within `SHORT_TIMEOUT`. This
-/// simulates a PUT that fails to store one stripe while it is still receiving the next.
+/// Writes to keys with this suffix fail if any read of the request body takes longer than
+/// `SHORT_TIMEOUT`. This simulates a PUT that fails to store one stripe while it is still receiving
+/// the next.
 pub const WRITE_TIMES_OUT_SUFFIX: &str = ".hasty";
 /// Aborting an upload to a key with this suffix completes the upload instead. This simulates a race
 /// in which the completion wins.
@@ -302,8 +304,8 @@ impl Model {
                 let existed = state.objects.remove(&(bucket, key.to_string())).is_some();
                 Ok(IndexDone::Deleted { existed })
             }
-            // The model keeps only the null version of each key. Besides the usual precondition,
-            // `conditions` can test the object's size and modification time.
+            // The model keeps only the null version of each key. `conditions` holds the usual
+            // precondition, and can also test the object's size and modification time.
             IndexCommand::DeleteVersion {
                 bucket,
                 key,

@@ -24,7 +24,7 @@ use tokio::task::JoinHandle;
 pub struct RdmaTestServer {
     pub shm_endpoint: Endpoint,
     pub tcp: Endpoint,
-    /// Set only when running in the test VM, which has an RDMA device.
+    /// Set only in the test VM (`tools/with-rxe`), which has an RDMA device.
     pub verbs_endpoint: Option<Endpoint>,
     pub status: RdmaServerStatus,
     _dir: tempfile::TempDir,
@@ -32,8 +32,8 @@ pub struct RdmaTestServer {
     server_task: JoinHandle<()>,
 }
 
-/// Returns a temporary directory and a server configuration. The server listens on a shm socket in
-/// that directory, on TCP, and on the RDMA device if there is one.
+/// Returns a temporary directory and a server configuration that listens on a shared-memory socket
+/// in that directory, on TCP, and on the RDMA device if there is one.
 fn temp_config() -> (tempfile::TempDir, RdmaConfig) {
     scale_timeouts();
     let dir = tempfile::tempdir().unwrap();
@@ -96,7 +96,8 @@ impl RdmaTestServer {
         config
     }
 
-    /// Waits until all clients have disconnected and their memory is freed.
+    /// Waits until all clients have disconnected and the server has freed the buffers it held for
+    /// them.
     pub async fn wait_until_idle(&self) {
         eventually("all connections and memory are released", || {
             self.status.used_bytes() == 0 && self.status.connection_count() == 0
@@ -118,7 +119,7 @@ pub fn scale_timeouts() {
     }
 }
 
-/// Returns an endpoint on the virtual machine's RDMA device, if there is one.
+/// Returns an endpoint on the test VM's RDMA device, or `None` if there is no such device.
 pub fn rdma_device_endpoint() -> Option<Endpoint> {
     let addresses = std::env::var("RXE_IPS").ok()?;
     Provider::Verbs.check_available().ok()?;
@@ -149,8 +150,9 @@ pub async fn eventually(description: &str, mut condition: impl FnMut() -> bool) 
     }
 }
 
-/// Repeats `attempt` until it returns true. Use it for outcomes that a timeout may prevent on a
-/// loaded machine, such as a direct read in which the gateway sends no chunk.
+/// Repeats `attempt` until it returns true. Use it where a timeout on a loaded machine can make the
+/// gateway take a fallback path: for example, it may relay a chunk that a node should have written
+/// directly to the client.
 pub async fn retry_until(description: &str, mut attempt: impl AsyncFnMut() -> bool) {
     let start_time = Instant::now();
     while !attempt().await {

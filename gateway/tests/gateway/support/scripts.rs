@@ -4,8 +4,9 @@ use std::process::Command;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Returns whether Python can import `modules`. On `false`, the caller should skip its test. If
-/// `CI` is set, a missing module causes a panic instead.
+/// Returns whether Python can import `modules`, a comma-separated list. On `false`, the caller
+/// should skip its test. If the environment variable `CI` is set, panics instead of returning
+/// `false`.
 pub fn python_has_modules(modules: &str) -> bool {
     let import_result = Command::new("python3")
         .args(["-c", &format!("import {modules}")])

@@ -1,6 +1,6 @@
 //! Tests of S3 over RDMA, where an HTTP request carries an RDMA descriptor (a token) in
-//! `x-amz-rdma-token`. The tests in `rejected` run everywhere. The tests in `verbs` need an RDMA
-//! device, such as the one in the VM of `tools/with-rxe`:
+//! `x-amz-rdma-token`. The tests in `rejected` need no RDMA device. Those in `verbs` need one, such
+//! as the device in the VM that `tools/with-rxe` starts:
 //!
 //! `tools/with-rxe -- target/release/deps/gateway-… --ignored tokens::verbs::`
 
@@ -19,7 +19,7 @@ const REPLY_HEADER: &str = "x-amz-rdma-reply";
 const DC_TOKEN: &str =
     "00007f12a4000000:00100000:0001a2b3:0000:0012ab:1:00000000000000000000ffff0a4d0001";
 
-/// Returns a queue pair descriptor in hipObject's format.
+/// Returns a queue pair descriptor in the format of AMD's hipObject library.
 fn queue_pair_token() -> String {
     let mut gid = [0; 16];
     gid[10..].copy_from_slice(&[0xff, 0xff, 10, 77, 0, 1]);

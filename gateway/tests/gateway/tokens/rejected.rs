@@ -1,5 +1,6 @@
-//! Tests RDMA requests that are rejected, declined or ignored, using the reference model. A
-//! rejected request must store nothing and leave existing objects and uploads unchanged.
+//! Tests of RDMA requests that the gateway rejects as invalid, declines as unsupported, or serves
+//! without using the descriptor. The backend is the in-memory reference model. A rejected request
+//! must store nothing and leave existing objects and uploads unchanged.
 
 use super::{
     DC_TOKEN, REPLY_HEADER, TOKEN_HEADER, create_upload, outcome, put_request, queue_pair_token,
@@ -359,7 +360,7 @@ async fn body_with_descriptor_is_stored_or_rejected_never_replaced() {
         .1,
         "InvalidRequest"
     );
-    // An empty body in aws-chunked framing.
+    // The body is empty, but its aws-chunked framing still conflicts with the descriptor.
     let chunked_request = put_request("/photos/k", &rc_token);
     let chunked_request = TestRequest {
         headers: vec![(TOKEN_HEADER.into(), rc_token.clone())],

@@ -1,7 +1,8 @@
-//! Transfers data over a real RDMA device with our client, and verifies the data over plain HTTP.
-//! Covers both public protocols: `s3rdma-rc`, which uses a long-lived connection, and the hipObject
-//! protocol, which negotiates each transfer separately.
-// Without the `verbs` feature, the values that these tests drop have no destructor.
+//! Tests that transfer data with `TokenClient` over an RDMA device (not the mock NIC), and verify
+//! the data over plain HTTP. They cover both public protocols: `s3rdma-rc`, which uses a long-lived
+//! connection, and the hipObject protocol, which negotiates each transfer separately.
+// Without the `verbs` feature, the RDMA types that these tests pass to `drop` have no destructor,
+// which would trigger this lint.
 #![allow(clippy::drop_non_drop)]
 
 use super::{
@@ -104,7 +105,7 @@ async fn copy_to_registered_buffer(client: &TokenClient, bytes: &[u8]) -> Frozen
     buffer.freeze()
 }
 
-/// Waits until all client sessions and their memory are released.
+/// Waits until the gateway has released all RDMA sessions and their buffers.
 async fn wait_for_sessions_to_end(server: &ModelServer) {
     let token_service = server.tokens.clone();
     eventually("all sessions have ended", || {
@@ -113,7 +114,8 @@ async fn wait_for_sessions_to_end(server: &ModelServer) {
     .await;
 }
 
-/// Sends a PUT with a hand-built descriptor.
+/// Sends a PUT whose descriptor names `size` bytes at `remote_address`, whether or not the client
+/// has exposed that memory.
 async fn put_with_descriptor(
     server: &ModelServer,
     connection: &TokenConnection<'_>,
@@ -345,8 +347,8 @@ async fn ranges_checksums_conditions_and_parts_match_s3() {
                 .contains("PreconditionFailed"),
             "{precondition_error}"
         );
-        // The gateway writes a range to the start of the client's buffer, even if the range spans
-        // several chunks or lies in the last one.
+        // The gateway writes the requested range at offset 0 of the client's buffer, even if the
+        // range spans several of the object's chunks or lies in its last chunk.
         for range in [10..20, 1_000_000..2_500_000, 2_999_990..3_000_000] {
             let (start, end) = (range.start as usize, range.end as usize);
             let buffer = client.buffer(end - start).await.unwrap();
@@ -526,7 +528,8 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
                 "{fault}"
             );
             expected_failures += 1;
-            // The failure has closed the connection.
+            // The failed transfer has closed the RDMA connection, so even a correct descriptor is
+            // now rejected.
             let retry_response = put_with_descriptor(
                 &server,
                 &connection,
@@ -593,7 +596,7 @@ async fn disconnected_or_idle_client_fails_only_its_own_transfer() {
         let client = open_client(server.address, ALICE, 24 << 20);
         let bytes = pattern(5, 8 << 20);
         let body = copy_to_registered_buffer(&client, &bytes).await;
-        // The client's queue pair closes while the gateway is reading.
+        // The client closes its queue pair while the gateway is reading the PUT body.
         let connection = client.connect().await.unwrap();
         let grant = connection.pair().expose_for_read(body.clone()).unwrap();
         let queue_pair = connection.pair().clone();
@@ -613,8 +616,8 @@ async fn disconnected_or_idle_client_fails_only_its_own_transfer() {
         drop(grant);
         // A client connects, and then stays idle.
         let idle_connection = client.connect().await.unwrap();
-        // A client sends the `prepare` request but never the `ready` request. The gateway must
-        // revoke its write grant and release the memory.
+        // A hipObject client sends the `prepare` request but never the `ready` request. The gateway
+        // must revoke the client's write access to the staging buffer, and free that buffer.
         let closed_connection = client.connect().await.unwrap();
         closed_connection.pair().close();
         let transfer = PreparedTransfer::prepare(&server, &client, "/photos/new", 1 << 20).await;
@@ -745,7 +748,8 @@ async fn no_data_moves_after_an_error_response() {
                         "every RDMA WRITE that the gateway posted should arrive before its error response"
                     );
                 }
-                // The connection is still usable.
+                // The PUT failed in the backend, not in the transfer, so the RDMA connection is
+                // still usable.
                 None => drop(send_ok(build_request("/photos/k"), &server).await),
             }
             drop(read_grant);
@@ -766,8 +770,7 @@ fn open_raw_domain() -> ForeignDomain {
     .unwrap()
 }
 
-/// A hipObject transfer that the test drives step by step, so that the test can violate the
-/// protocol.
+/// A hipObject PUT that the test drives step by step, so that it can violate the protocol.
 struct PreparedTransfer {
     domain: ForeignDomain,
     queue_pair: ForeignPair,
@@ -945,8 +948,8 @@ async fn write_grant_covers_only_its_own_transfer_and_range() {
         ] {
             assert_transfer_fails(fault).await;
         }
-        // Another user cannot see the session. If the owner sends a wrong cookie, the session ends
-        // before any data is written.
+        // Another user's `ready` request fails as if the session did not exist. If the owner sends
+        // a wrong cookie, the gateway ends the session before any data is written.
         let transfer = PreparedTransfer::prepare(&server, &client, "/photos/k", size).await;
         let other_user_request = TestRequest {
             credentials: (BOB.0.into(), BOB.1.into()),
@@ -971,7 +974,8 @@ async fn write_grant_covers_only_its_own_transfer_and_range() {
             (404, "NoSuchRDMASession".into(), None)
         );
         transfer.assert_cannot_write().await;
-        // A correct transfer is stored, and its grant is revoked afterwards.
+        // A transfer that follows the protocol stores the object. The gateway then revokes the
+        // client's write access.
         let transfer = PreparedTransfer::prepare(&server, &client, "/photos/k", size).await;
         let (ready_request, address) = (transfer.ready_request("0000c00c"), server.address);
         let request_task = tokio::spawn(async move { ready_request.send(address).await });
@@ -991,7 +995,7 @@ async fn write_grant_covers_only_its_own_transfer_and_range() {
             vec![7; size]
         );
         transfer.assert_cannot_write().await;
-        // The other prepared transfers time out.
+        // The sessions of the unused transfers to `/photos/other` time out.
         wait_for_sessions_to_end(&server).await;
         server.stop().await;
     })

@@ -1,7 +1,8 @@
-//! Tests regions with the mock driver in `tests/driver/cuda.cpp`. If the CPU accesses the mock's
-//! device memory directly, the process crashes.
+//! Tests regions with the mock driver in `tests/driver/cuda.cpp`. The mock makes the process crash
+//! if the CPU accesses device memory directly.
 //!
-//! The dynamic loader's search path is fixed at process start, so the tests run in a child process.
+//! The mock replaces `libcuda.so` through `LD_LIBRARY_PATH`, which the dynamic loader reads only at
+//! process start. The tests therefore run in a child process.
 
 use std::fs::File;
 use std::io::Seek as _;
@@ -39,7 +40,8 @@ impl Allocation {
         }
     }
 
-    /// Returns a subrange, which must not outlive the allocation.
+    /// Returns a non-owning view of `range`. The caller must keep the allocation alive while the
+    /// view is in use.
     fn subrange(&self, range: Range<usize>) -> BorrowedRange {
         BorrowedRange(self.start + range.start as u64, range.len())
     }

@@ -1,14 +1,14 @@
 //! The catalog of metadata backups, stored in group 0 (the cluster configuration group). It records
-//! each backup's number and age, which backups are retained, and which ones the next backup can
-//! build on.
+//! each backup's number and time, which backups are retained, and which ones the next incremental
+//! backup can build on.
 //!
 //! A restore does not need the catalog: it locates backups by scanning the disks.
 
 use serde::{Deserialize, Serialize};
 use tenfour_types::{DiskId, MetaGroupId};
 
-/// Holder name of the backup lease, which prevents deletion of the data that the newest backup
-/// references. This lease belongs to no gateway.
+/// Holder name of the backup lease. While that lease exists, object data that the newest metadata
+/// backup references is not deleted. Unlike other leases, it belongs to no gateway.
 pub const BACKUP_HOLDER: &str = "the newest metadata backup";
 /// Number of complete backups that are retained while the cluster feature level is below 3. Older
 /// backups are deleted from the disks.
@@ -34,9 +34,9 @@ impl Backups {
         self.retained.last()
     }
 
-    /// Returns the highest number of any complete backup. The backup with that number may not be
-    /// the last one to have completed, because a slow full backup can finish after later
-    /// incremental ones.
+    /// Returns the highest number of any complete backup. This can differ from the number of
+    /// [`Backups::newest`], because a slow full backup can finish after incremental ones that
+    /// started later.
     pub fn highest_number(&self) -> u64 {
         self.retained
             .iter()
@@ -66,8 +66,8 @@ pub struct BackupInfo {
     pub taken_ms: u64,
     /// Total size of the snapshots of all metadata groups.
     pub bytes: u64,
-    /// The log index of each metadata group's snapshot. From feature level 3 on, this list is kept
-    /// only for the newest backup.
+    /// For each metadata group, the last Raft log index that its snapshot includes. From feature
+    /// level 3 on, this list is kept only for the newest backup.
     pub applied: Vec<(MetaGroupId, u64)>,
 }
 
@@ -80,14 +80,14 @@ pub struct BackupSeries {
 }
 
 impl BackupSeries {
-    /// Like [`Backups::is_obsolete`], but also protects the latest full backup, which can run for
-    /// hours while incremental backups complete.
+    /// Like [`Backups::is_obsolete`], but also protects the most recently started full backup. It
+    /// can run for hours, while incremental backups with higher numbers complete.
     pub fn is_obsolete(&self, backup_number: u64) -> bool {
         backup_number != self.full.last_started && self.backups.is_obsolete(backup_number)
     }
 
-    /// Whether the latest full backup is incomplete. The backup is either still running, or has
-    /// failed without the failure being detected yet.
+    /// Whether the most recently started full backup has not completed. It is either still running,
+    /// or has failed and has not been retried yet.
     pub fn is_full_in_progress(&self) -> bool {
         self.full.last_started
             > self
@@ -103,12 +103,12 @@ impl BackupSeries {
 pub struct FullBackups {
     /// Number of the most recently started full backup.
     pub last_started: u64,
-    /// The highest number of any complete backup at the time when the latest full backup started.
-    /// Incremental backups based on that full backup have higher numbers.
+    /// The highest number of any complete backup when full backup `last_started` began. Incremental
+    /// backups based on that full backup have higher numbers.
     pub started_after: u64,
-    /// Random id of the newest backup's series. An incremental backup builds only on backups of the
-    /// same series. The id is 0 just after a restore, which forces the next backup to be a full
-    /// one.
+    /// Random id of the series (chain of backups) that the newest backup belongs to. An incremental
+    /// backup builds only on backups of the same series. The id is 0 just after a restore, which
+    /// forces the next backup to be a full one.
     pub series: u128,
     /// Sorted by number.
     pub retained: Vec<FullBackup>,
@@ -133,7 +133,8 @@ pub struct FinishedBackup {
     pub backup: BackupInfo,
     /// The id of the series that the backup belongs to.
     pub series: u128,
-    /// For a full backup, the disks that were permanently out of service when it started.
+    /// `Some` for a full backup: the disks that were permanently out of service when it started.
+    /// `None` for an incremental backup.
     pub lost_disks: Option<Vec<DiskId>>,
     /// Start of the retention window, in milliseconds since the Unix epoch. Restores to this time
     /// or later must remain possible.

@@ -2,8 +2,8 @@
 //! buckets, users and leases.
 //!
 //! Requests are authorized against buckets and users, so changing a bucket or a user increments the
-//! [`ConfigVersion`]. The change is acknowledged only after every metadata group has committed a
-//! fence, which is a log entry that records the change in that group.
+//! [`ConfigVersion`]. The change is acknowledged only after every other metadata group has
+//! committed a fence: an entry in that group's own Raft log that tells it about the change.
 //!
 //! Each metadata group's response carries that group's config version, which the gateway compares
 //! with its cached version. The gateway thus notices every change that was acknowledged before its
@@ -49,8 +49,8 @@ use tenfour_types::{
 /// A change to group 0.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ClusterCommand {
-    /// Creates the cluster, with metadata groups 1 to `index_groups`, and distributes the key slots
-    /// among them.
+    /// Creates the cluster, with metadata groups 1 to `index_groups`. Object keys hash to key
+    /// slots, which are distributed among those groups.
     Bootstrap {
         cluster: ClusterId,
         /// Number of metadata groups besides group 0; at least 1.
@@ -75,8 +75,8 @@ pub enum ClusterCommand {
     SetNodeState { node: NodeId, state: NodeState },
     /// Takes a disk out of service permanently, after a failed flush or the loss of its directory.
     PoisonDisk { disk: DiskId },
-    /// Creates the placement groups over the registered disks. Rejected if the groups already
-    /// exist.
+    /// Creates the placement groups and assigns their slots (one per shard index) to the registered
+    /// disks. Rejected if placement groups already exist.
     BuildGroups {
         /// Number of placement groups. `None` selects a default based on the size of the cluster.
         count: Option<u32>,
@@ -106,10 +106,11 @@ pub enum ClusterCommand {
     /// Creates or updates the user with this access key. A new access key has at most
     /// `ACCESS_KEY_BYTES_MAX` bytes.
     PutUser { user: User },
-    /// Removes a user. The user's buckets are not deleted, and can be given to another owner.
+    /// Removes a user. The user's buckets are kept, and can be reassigned to another owner.
     RemoveUser { access_key: String },
-    /// Grants a lease to a gateway, and ends that gateway's earlier leases. When a gateway restarts
-    /// after a crash, the stripes that its old lease protected can therefore be deleted.
+    /// Grants a lease to a gateway, and ends that gateway's earlier leases. A lease protects its
+    /// holder's uncommitted stripes and running reads from deletion, so this releases whatever a
+    /// crashed gateway left behind.
     GrantLease {
         /// The gateway's name, which must be unique and stable across restarts. With an empty name
         /// no earlier lease is ended, and the new one lasts until it is ended explicitly.
@@ -119,21 +120,21 @@ pub enum ClusterCommand {
     /// committed the resulting fence, it rejects commits under that lease.
     EndLease { lease: LeaseId },
     /// Records that a metadata group has committed all fences up to `number` (internal: sent by the
-    /// fence driver).
+    /// leader's task that delivers fences).
     FenceDone { group: MetaGroupId, number: u64 },
     /// Allocates the id for a disk that replaces a lost disk on the same node. The reply is
     /// [`ClusterSuccess::Disk`]; repeating the command returns the same id until the new disk is
-    /// registered. Registering the new disk also poisons the lost disk, in the same epoch, so that
-    /// the lost disk's slots move only once.
+    /// registered. Registering the new disk also poisons the lost disk, in the same map epoch, so
+    /// that the lost disk's placement group slots move only once.
     ReplaceDisk {
         node: NodeId,
-        /// The id of the lost disk. The id of one of its predecessors (a disk that it replaced
-        /// earlier) is accepted too.
+        /// The id of the lost disk, or of any earlier disk that the lost disk had itself replaced.
         disk: DiskId,
     },
-    /// Records that repair has found every shard of these slots on `disk`, so the slots' previous
-    /// disks are no longer needed. Repair must have used a cluster map that every metadata group
-    /// had already committed as a fence. Slots that have moved since that map's epoch are skipped.
+    /// Records that `disk` now holds every shard of these placement group slots, so the slots'
+    /// previous disks are no longer needed. Repair must have checked this against a cluster map
+    /// that every metadata group had already received through a fence. Slots that have moved since
+    /// that map's epoch are skipped.
     SlotsRepaired {
         disk: DiskId,
         /// Epoch of the map that repair used.
@@ -154,8 +155,9 @@ pub enum ClusterCommand {
     RaiseLevel { level: Level },
     /// Allocates a number for a metadata backup. The reply is [`ClusterSuccess::Backup`].
     StartBackup {
-        /// The last allocated backup number that the caller has seen, from
-        /// [`Backups::last_started`](super::Backups::last_started).
+        /// The caller's value of [`Backups::last_started`](super::Backups::last_started). The
+        /// command is rejected if that is out of date, so only one of several concurrent callers
+        /// succeeds.
         last_known_number: u64,
     },
     /// Records that a backup is completely stored.
@@ -163,28 +165,31 @@ pub enum ClusterCommand {
     /// Requests that every node verify all its shards now. The reply is [`ClusterSuccess::Scrub`].
     Scrub,
     /// Admits nodes that registered after the placement groups were created, or cancels their
-    /// drain, so that slots move to them. All the nodes are admitted in one epoch, so that slots
-    /// move only once.
+    /// drain, so that placement group slots move to them. All the nodes are admitted in one map
+    /// epoch, so that slots move only once.
     AdmitNodes { nodes: Vec<NodeId> },
     /// Starts draining a node. The node keeps serving its shards until they have moved.
     DrainNode { node: NodeId },
-    /// Replaces a node, slot by slot, with a node that has not been admitted yet. The old node is
-    /// drained.
+    /// Drains node `from` by moving its placement group slots to node `to`, which must not have
+    /// been admitted yet.
     ReplaceNode { from: NodeId, to: NodeId },
-    /// Removes a node from the map permanently. Rejected while any slot needs it.
+    /// Removes a node from the map permanently. Rejected while any placement group slot is on the
+    /// node or still moving off it.
     RemoveNode { node: NodeId },
-    /// Moves slots to other disks (internal: sent by the balancer). Rejected if the map has
-    /// changed.
+    /// Moves placement group slots to other disks (internal: sent by the balancer). Rejected if the
+    /// map has changed since `epoch`.
     MoveSlots {
         /// Epoch of the map from which the moves were planned.
         epoch: Epoch,
         moves: Vec<SlotMove>,
     },
-    /// Makes all metadata groups reject commits that place shards on a drained node. A scan after
-    /// the reply therefore finds every shard that the node will ever hold. Rejected while any slot
-    /// needs the node. Undone by `AdmitNodes`.
+    /// Makes all metadata groups reject commits that place shards on a drained node. A scan of the
+    /// stripe table after the reply therefore finds every shard that the node will ever hold.
+    /// Rejected while any placement group slot is on the node or still moving off it. Undone by
+    /// `AdmitNodes`.
     CloseNode { node: NodeId },
-    /// Limits the rate of rebalancing, that is, of slot moves that are not caused by data loss.
+    /// Limits the rate of rebalancing, that is, of placement group slot moves that are not caused
+    /// by data loss.
     SetRebalanceRate { rate: RebalanceRate },
     /// Like `CreateBucket`, with initial settings.
     CreateBucketWithSettings {
@@ -214,14 +219,15 @@ pub enum ClusterCommand {
     DistributeQuota {
         bucket: BucketId,
         quota: Quota,
-        /// Revision of the current distribution, as reported by the groups. The new shares were
-        /// computed from that distribution.
+        /// Revision of the distribution from which the new shares were computed, as reported by the
+        /// metadata groups.
         revision: u64,
         /// Each metadata group's share. A group that is not listed has no limit.
         shares: Vec<(MetaGroupId, QuotaShare)>,
     },
-    /// Starts splitting a metadata group. Its replicas first copy the group's state; half of the
-    /// keys then move to a new group. The reply is [`ClusterSuccess::Group`].
+    /// Starts splitting a metadata group. Each of its replicas first makes a local copy of the
+    /// group's state; `DivideGroup` then moves half of the keys to a new group. The reply is
+    /// [`ClusterSuccess::Group`].
     SplitGroup { group: MetaGroupId },
     /// Reports that a replica has, or has lost, an up-to-date copy of the group being split
     /// (internal: sent by the replica).
@@ -267,15 +273,15 @@ pub enum ClusterCommand {
         /// The destination replica, which must be a member of group 0.
         to: u64,
     },
-    /// Records a metadata group's current voters, and ends the group move that produced them, if
-    /// any (internal: sent by the leader).
+    /// Records a metadata group's current voters. If they are the result of a `MoveGroup`, that
+    /// move ends (internal: sent by the leader).
     GroupLocated {
         group: MetaGroupId,
         replicas: BTreeSet<u64>,
         /// Index of the membership entry in the group's log.
         membership_index: u64,
     },
-    /// Cancels the current move, unless the new replica is already a voter.
+    /// Cancels the current `MoveGroup`, unless the destination replica is already a voter.
     CancelMove,
     /// Enables or disables automatic moves of metadata groups to replicas that host fewer groups.
     /// After this command, group 0 tracks which replicas host which group.
@@ -321,8 +327,9 @@ pub enum ClusterSuccess {
 pub struct StateMark {
     /// A random id.
     pub mark: u128,
-    /// Set by an operator to declare that this metadata describes all shards, including those
-    /// written under another mark. Nodes may then delete any shard that it does not reference.
+    /// Set by an operator to declare that this metadata is authoritative for all shards, including
+    /// those written under another mark. Nodes then accept this mark, and may delete any shard that
+    /// the metadata does not reference.
     pub adopts_all: bool,
 }
 
@@ -396,7 +403,8 @@ pub enum ClusterQuery {
     LeaseAlive {
         lease: LeaseId,
     },
-    /// The highest backup number that may have been used before the metadata was last restored.
+    /// The highest backup number that may have been allocated before the metadata was last restored
+    /// from a backup.
     BackupsBeforeRestore,
     /// Whether a node was removed from the cluster.
     WasRemoved {
@@ -435,7 +443,8 @@ pub enum ClusterQuery {
     },
     /// The config's version, and the assignment of key slots to metadata groups.
     ConfigSlots,
-    /// A gateway reports its open handles, for `Status`.
+    /// Not a read: a gateway reports how many object handles its clients hold open. The leader
+    /// keeps the report in memory and includes it in `Status`.
     ReportHandles {
         gateway: String,
         usage: HandleUsage,
@@ -481,8 +490,8 @@ pub enum ClusterResponse {
     Locations(Option<Locations>),
     /// For `RefreshTime`: the request was accepted, and the leader will commit the time shortly.
     TimeRequested,
-    /// For `ConfigPage`, `ConfigUpdates` and `ConfigSlots`; `None` if the change log does not reach
-    /// back to the caller's version.
+    /// For `ConfigPage`, `ConfigUpdates` and `ConfigSlots`. `None` if the caller's version is older
+    /// than the oldest entry in the config change log.
     ConfigBatch(Option<ConfigBatch>),
     /// For `Config`, `ConfigSince` and `ConfigChangesSince`, from feature level
     /// [`CONFIG_ENTRIES_LEVEL`](tenfour_types::level::CONFIG_ENTRIES_LEVEL) on: the config may not fit into one
@@ -491,7 +500,7 @@ pub enum ClusterResponse {
     HandlesReported,
 }
 
-/// The operator's limits on slot moves that are not caused by data loss.
+/// The operator's limits on placement group slot moves that are not caused by data loss.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct RebalanceRate {
     /// Maximum number of slots moving at once. With 0, no new moves start. With `None`, the limit
@@ -532,8 +541,8 @@ pub struct ClusterStatus {
     pub gc: BTreeMap<NodeId, GcProgress>,
     /// Each node's last reported scrub progress.
     pub scrub: BTreeMap<NodeId, ScrubProgress>,
-    /// Time since each lease holder's last heartbeat. For a holder that has sent none to this
-    /// leader, the time since the leader was elected.
+    /// Time since each lease holder's last heartbeat. If a holder has sent none to this leader, the
+    /// time since the leader was elected.
     pub holders_silent_ms: BTreeMap<LeaseId, u64>,
     /// Each node's last reported disk status.
     pub disks: BTreeMap<NodeId, Vec<DiskStatus>>,
@@ -544,7 +553,8 @@ pub struct ClusterStatus {
     /// How long a node may send no heartbeats before the leader marks it out; 0 means never. `None`
     /// if the leader runs an older release.
     pub node_out_after_ms: Option<u64>,
-    /// The open handles of each gateway that has any, by gateway name.
+    /// For each gateway whose clients hold objects open, its handle counts and limits, by gateway
+    /// name.
     pub handles: BTreeMap<String, HandleUsage>,
 }
 

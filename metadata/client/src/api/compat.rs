@@ -3,8 +3,8 @@
 //!
 //! postcard is not self-describing, and a process at level 1 rejects trailing bytes. Processes at
 //! later levels accept messages with or without the appended fields (`Frame::decode_extensible`),
-//! so messages from level 1 need no conversion. The tests pin the exact bytes that level 1 sent and
-//! expected.
+//! so only messages sent to level 1 need conversion. The tests pin the exact bytes that level 1
+//! sent and expected.
 
 use crate::api::ClusterResponse;
 use crate::api::cluster::{ClusterStatus, Heartbeat, HeartbeatResponse};

@@ -1,18 +1,18 @@
-//! What gateways report about their clients' open objects. Like heartbeats, reports are kept only in
-//! the memory of the leader of group 0.
+//! Gateway reports on handles. A handle is an object version that a client holds open for reading.
+//! Like heartbeats, the reports are kept only in the memory of the leader of group 0.
 
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of users in a report.
 pub const REPORTED_USERS_MAX: usize = 8;
 
-/// One gateway's handles and its limits.
+/// One gateway's open handles, and its limits on them.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct HandleUsage {
     pub handles: u64,
-    /// Sum of the sizes of the handles' objects.
+    /// Total size of the objects that the handles keep readable.
     pub pinned_bytes: u64,
-    /// Memory used by the in-memory object copies that serve one-sided reads.
+    /// Memory used by the in-memory object copies that clients read directly with RDMA READ.
     pub loaded_bytes: u64,
     pub loaded_bytes_max: u64,
     pub handles_per_user_max: u64,

@@ -1,8 +1,13 @@
 //! Commands and queries of metadata groups 1..n, which hold objects, uploads and the stripe table.
 //!
-//! A fence is a numbered change in group 0 (the cluster configuration group) that every other
-//! metadata group also commits, in order. A shard's home is the disk that its placement group
-//! assigns to it. An override records that a shard is stored on a different disk.
+//! Terms used here:
+//!
+//! - A fence is a numbered change in group 0 (the cluster configuration group) that every other
+//!   metadata group also commits, in order.
+//! - A placement group has one slot per shard index. The disk assigned to that slot is the shard's
+//!   home.
+//! - An override records that a shard is stored on a disk other than its home.
+//! - To release data is to drop the references to its stripes, so that its shards can be deleted.
 
 mod import;
 mod lifecycle;
@@ -49,7 +54,7 @@ pub enum IndexCommand {
         bucket: BucketId,
         key: ObjectKey,
         precondition: Precondition,
-        /// The new version; its `version` is the command's id.
+        /// The new object's manifest; `manifest.version` must equal this command's id.
         manifest: Manifest,
         /// The stripes that the extents reference.
         stripes: Vec<StripeRow>,
@@ -76,20 +81,20 @@ pub enum IndexCommand {
         bucket: BucketId,
         key: ObjectKey,
         upload: UploadId,
-        /// The part; its `version` is the command's id.
+        /// The part; `part.version` must equal this command's id.
         part: Part,
         /// The stripes that the extents reference.
         stripes: Vec<StripeRow>,
     },
-    /// Completes an upload. The manifest's body lists parts by number and version, and each must be
-    /// the current version of its part. The upload's other parts are released. Completing the
-    /// upload again returns the first reply.
+    /// Completes an upload. The manifest's body lists parts by number and by the id of the command
+    /// that stored them, and none of them may have been replaced since. The upload's other parts
+    /// are released. Completing the upload again returns the first reply.
     CompleteUpload {
         bucket: BucketId,
         key: ObjectKey,
         upload: UploadId,
         precondition: Precondition,
-        /// The new version; its `version` is the command's id.
+        /// The completed object's manifest; `manifest.version` must equal this command's id.
         manifest: Manifest,
     },
     /// Aborts an upload, and releases its parts.
@@ -114,11 +119,12 @@ pub enum IndexCommand {
         watermark: Watermark,
     },
     /// Removes the overrides of shards that repair has moved back to their home disks. Nodes send
-    /// this command without a lease, so its reply is not recorded. A shard is skipped if its
-    /// override has changed or its slot has moved in the meantime.
+    /// this command without a lease, so its reply is not recorded. A shard is skipped if, in the
+    /// meantime, its override has changed or its placement group slot was reassigned to another
+    /// disk.
     ClearOverrides {
-        /// Epoch of the map that defines the home disks. Must not be later than the last epoch that
-        /// this group has committed in a fence.
+        /// Epoch of the cluster map that defines the home disks. Must not be later than the last
+        /// `Epoch` fence that this group has committed.
         epoch: Epoch,
         shards: Vec<DisplacedShard>,
     },
@@ -137,7 +143,8 @@ pub enum IndexCommand {
         bucket: BucketId,
         key: ObjectKey,
         precondition: Precondition,
-        /// The new version; its `version` is the command's id.
+        /// The manifest; `manifest.version` must equal this command's id (`new_version` is a
+        /// different field).
         manifest: Manifest,
         /// The stripes that the extents reference.
         stripes: Vec<StripeRow>,
@@ -149,7 +156,8 @@ pub enum IndexCommand {
         key: ObjectKey,
         upload: UploadId,
         precondition: Precondition,
-        /// The new version; its `version` is the command's id.
+        /// The manifest; `manifest.version` must equal this command's id (`new_version` is a
+        /// different field).
         manifest: Manifest,
         new_version: NewVersion,
     },
@@ -179,8 +187,8 @@ pub enum IndexCommand {
         /// The event to record, if any.
         notification: Option<EventNotification>,
     },
-    /// Removes events that were delivered or dropped. A gateway sends this command without a lease.
-    /// The command is idempotent, so its reply is not recorded.
+    /// Removes notification events that were delivered or dropped. A gateway sends this command
+    /// without a lease. The command is idempotent, so its reply is not recorded.
     RemoveEvents {
         target: String,
         /// Events below this number are removed.
@@ -233,9 +241,9 @@ pub enum IndexCommand {
         version: VersionRef,
         copy: EncryptedCopy,
     },
-    /// Adds the next batch of stripe rows to the [`ShapeCounts`]. Once a row has been counted, the
-    /// counts follow its changes. In a small cluster, gateways send this command without a lease,
-    /// so its reply is not recorded.
+    /// Adds the next batch of stripe rows to the [`ShapeCounts`]. Later changes to a counted row
+    /// update the counts. Gateways send this command only in small clusters. It has no lease, so
+    /// its reply is not recorded.
     CountShapes { limit: u32 },
     /// Replaces the data of a version, or of one of its parts, with a copy in new stripes. Nothing
     /// else changes.
@@ -245,15 +253,16 @@ pub enum IndexCommand {
         version: VersionRef,
         copy: RestripedCopy,
     },
-    /// Inserts a copy of another store's version or delete marker at the place in the key's history
-    /// that its id gives. Its timestamp is kept, and no event is recorded.
+    /// Inserts a version or delete marker copied from another store into the key's history, in
+    /// version id order. Its timestamp is kept, and no event is recorded.
     ///
     /// Rejected with `PreconditionFailed` if the key already has this version, so repeating a copy
     /// changes nothing. A null version replaces only an older null version.
     PlaceVersion {
         bucket: BucketId,
         key: ObjectKey,
-        /// Its `version` is the command's id. A body of parts completes their upload.
+        /// `manifest.version` must equal this command's id. If the manifest's body lists parts, the
+        /// command also completes their multipart upload.
         manifest: Manifest,
         /// The stripes that the extents reference.
         stripes: Vec<StripeRow>,
@@ -278,21 +287,24 @@ pub enum IndexCommand {
     AddImportTombstone {
         bucket: BucketId,
         key: ObjectKey,
-        /// If set, the tombstone takes effect only when a version of the key is deleted permanently.
-        /// Until then, it records whether a client has changed tags or locks.
+        /// If set, the tombstone takes effect only when a version of the key is deleted
+        /// permanently. Until then, the tombstone row only records whether a client has changed the
+        /// key's tags or Object Lock settings.
         is_deferred: bool,
     },
-    /// Removes the progress of an ended import, and a batch of its tombstones. Replies `Deleted`,
-    /// which says whether there were any. Sent without a lease, but checked for a stale config.
+    /// Removes the progress record of an ended import, and a batch of its tombstones. Returns
+    /// `Deleted`, with `existed` set if any tombstones were removed. The gateway sends it without a
+    /// lease; it is still rejected if its config version is stale.
     ClearImport { bucket: BucketId },
-    /// Records an import's progress, unless the pass is done or a later one is recorded. Sent
-    /// without a lease.
+    /// Records an import's progress. Ignored if this scan pass has finished, or a later pass is
+    /// already recorded. The gateway sends it without a lease.
     RecordImport {
         bucket: BucketId,
         progress: Box<ImportProgress>,
     },
     /// Keeps an overwritten or deleted version readable until `UnpinVersion`, or until the sender's
-    /// lease ends. Rejected with `NoSuchVersion` unless the version is awaiting its release.
+    /// lease ends. Rejected with `NoSuchVersion` unless the version was overwritten or deleted and
+    /// its data is not yet freed.
     PinVersion {
         bucket: BucketId,
         key: ObjectKey,
@@ -340,9 +352,9 @@ pub enum Fence {
     /// Buckets or users changed. Commands authorized under an earlier config version must be
     /// authorized again.
     Config(ConfigVersion),
-    /// Announces a new map epoch. The epoch's slot moves precede this fence, in `Moves` fences. A
-    /// stripe that was written under an earlier epoch may be committed after this fence. It then
-    /// gets an override for each shard whose slot has moved.
+    /// Announces a new map epoch. The epoch's placement group slot moves precede this fence, in
+    /// `Moves` fences. A stripe that was written under an earlier epoch can still be committed
+    /// after this fence. It then gets an override for each shard whose slot has moved.
     Epoch(Epoch),
     /// A batch of an epoch's slot moves. The epoch's `Epoch` fence follows the last batch.
     Moves {
@@ -422,8 +434,7 @@ pub struct Watermark {
     pub commands_below: u64,
     /// Every stripe of the lease below this counter is committed or abandoned.
     pub stripes_below: u64,
-    /// The gateway has finished every read that is based on this group's state at a lower log
-    /// index.
+    /// All of the gateway's reads that used metadata from below this Raft log index have finished.
     pub reads_below: u64,
 }
 
@@ -438,7 +449,7 @@ pub enum Precondition {
     Match(Vec<ETag>),
     /// `If-Match: *`: the object must exist.
     Present,
-    /// The object must be exactly this version.
+    /// The object must be the one that this command created (see `Manifest::version`).
     Version(CommandId),
 }
 
@@ -454,8 +465,8 @@ pub enum IndexDone {
     Deleted {
         existed: bool,
     },
-    /// For `CompleteUpload`: the object's version. If the upload was already completed, this is the
-    /// version from the first completion.
+    /// For `CompleteUpload`: the id of the command that created the object, and its ETag. If the
+    /// upload was already completed, they are those of the first completion.
     Completed {
         version: CommandId,
         etag: ETag,
@@ -510,7 +521,8 @@ pub enum IndexQuery {
         range: Option<(u64, u64)>,
     },
     /// More segments of a version that is being read. An overwritten or deleted version remains
-    /// readable until the reader's watermark passes the log index at which it was replaced.
+    /// readable until the reader's `Watermark::reads_below` passes the Raft log index at which it
+    /// was replaced.
     Segments {
         bucket: BucketId,
         key: ObjectKey,
@@ -543,8 +555,8 @@ pub enum IndexQuery {
     /// min(`limit`, [`STRIPES_MAX`]) rows.
     Stripes { after: Option<StripeId>, limit: u32 },
     /// An object's manifest, and the segments of one part. The manifest's body lists only that
-    /// part, and is empty if the part does not exist. If the object was not uploaded in parts, the
-    /// body is omitted as for `Object`, and the segments cover the whole object.
+    /// part, and is empty if the part does not exist. For a non-multipart object, the manifest has
+    /// no body and the segments cover the whole object.
     ObjectPart {
         bucket: BucketId,
         key: ObjectKey,
@@ -602,7 +614,8 @@ pub enum IndexQuery {
     Time,
     /// The oldest pending events for an event target, and the backlogs of all event targets.
     Events { target: String, limit: u32 },
-    /// The parts of a multipart object, by their original part numbers.
+    /// A page of a completed multipart object's parts, with the part numbers that the client gave
+    /// them.
     ObjectParts {
         bucket: BucketId,
         key: ObjectKey,
@@ -628,8 +641,9 @@ pub enum IndexQuery {
     },
     /// The number of stripes of each shape (number of data shards).
     Shapes,
-    /// Like `Version` for the current version of each key, with the segments of a half-open byte
-    /// range. The sender must check that the keys still belong to this group afterwards.
+    /// Batch read: returns each key's current version and the segments of its half-open byte range.
+    /// After the response, the caller must check that no split has moved these keys to another
+    /// group.
     Objects {
         bucket: BucketId,
         reads: Vec<(ObjectKey, (u64, u64))>,
@@ -643,8 +657,8 @@ pub enum IndexQuery {
         /// The cursor from the previous page.
         after: Option<Vec<u8>>,
     },
-    /// The state of some keys of this group, and of some prefixes, in a bucket that is being
-    /// imported. At most `LIST_KEYS_MAX` of each are answered.
+    /// The import state of the given keys and prefixes. Returns results for at most `LIST_KEYS_MAX`
+    /// keys and as many prefixes.
     ImportState {
         bucket: BucketId,
         keys: Vec<ObjectKey>,

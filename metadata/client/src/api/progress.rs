@@ -7,7 +7,8 @@ use tenfour_types::DiskId;
 /// Progress of a node's repair.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct RepairProgress {
-    /// Number of shards that still have to be located or rebuilt, among those counted so far.
+    /// Number of shards that still have to be located or rebuilt. Includes only those that repair
+    /// has counted so far.
     pub shards_left: u64,
     /// Shards rebuilt since the node started.
     pub shards_rebuilt: u64,
@@ -21,20 +22,20 @@ pub struct RepairProgress {
 /// Progress of a node's garbage collection, counted since the process started.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct GcProgress {
-    /// Completed passes over all the node's disks, including passes skipped because nothing had
-    /// changed.
+    /// Completed rounds (passes over all the node's disks), including rounds skipped because
+    /// nothing had changed.
     pub rounds: u64,
     /// Shard copies tombstoned as garbage.
     pub copies_tombstoned: u64,
     pub bytes_tombstoned: u64,
-    /// Shard copies seen in the last pass whose stripe is not committed yet, but may still be
-    /// committed.
+    /// Shard copies seen in the last round whose stripe is not committed yet, but may still be.
     pub copies_undecided: u64,
-    /// Shard copies seen in the last pass whose stripe is unknown to the metadata service. These
+    /// Shard copies seen in the last round whose stripe is unknown to the metadata service. These
     /// copies are kept.
     pub copies_unknown: u64,
-    /// Number of disks on which garbage collection is suspended, because the disk's state mark (its
-    /// record of the metadata state that it last saw) does not match the metadata service's state.
+    /// Number of disks on which garbage collection is suspended, because the metadata may have been
+    /// restored or reinitialised: the state mark stored on the disk differs from the metadata
+    /// service's.
     pub disks_suspended: u32,
     /// Bytes of tombstoned copies whose space has not been reclaimed yet.
     pub bytes_dead: u64,
@@ -55,8 +56,8 @@ pub struct ScrubProgress {
     pub bytes_read: u64,
     /// Total bytes to read on the disks being scrubbed.
     pub bytes_to_read: u64,
-    /// Time since the last scrub cycle ended, as the maximum over all disks. `None` if some disk
-    /// has not completed a cycle.
+    /// Time since the least recently scrubbed disk finished its last scrub cycle. `None` if some
+    /// disk has not completed a cycle.
     pub ended_seconds_ago: Option<u64>,
     /// Shards found intact since the node started.
     pub intact: u64,

@@ -2,9 +2,10 @@
 //! on top of it.
 //!
 //! For each metadata group except group 0, an incremental backup holds the latest value of every
-//! row that changed between a base log index and the backup's own log index. The incremental backup
-//! can therefore be applied on top of any backup of the same series whose snapshot lies in that
-//! range. That backup may be its parent, or a full backup that was being stored at the same time.
+//! row that changed between a base log index and the backup's own log index. It can therefore be
+//! applied on top of any backup of the same series whose snapshots lie in those ranges. That is
+//! usually its parent, but may be a full backup that was still being written when the incremental
+//! one was taken.
 //!
 //! The chain with the fewest bytes is chosen. If a backup is missing or damaged, another chain may
 //! bypass it.
@@ -46,7 +47,8 @@ impl Chain {
     }
 }
 
-/// The total bytes to read for a chain, and the index of the previous backup in that chain.
+/// The total size in bytes of a chain, and the position in `Chains::backups` of its second-to-last
+/// backup (`None` if the chain is a single full backup).
 type ChainLink = (u64, Option<usize>);
 
 /// For each complete backup, the chain with the fewest bytes that ends at that backup.
@@ -282,7 +284,7 @@ mod tests {
         for group_0_index in [6, 7, 8] {
             let mut full_backup = backup(3, [20, 15], None);
             full_backup.catalogue.snapshots[0].applied = group_0_index;
-            // The original base is missing.
+            // Backup 1, the incremental backup's parent, is missing.
             assert_eq!(
                 chain_numbers(&[incremental.clone(), full_backup], 2),
                 Ok(vec![3, 2]),

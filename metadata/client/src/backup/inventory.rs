@@ -13,7 +13,7 @@ pub struct StoredShard {
     pub bytes: u32,
 }
 
-/// Ids found in use on the disks.
+/// Ids that appear on the disks, which a restored cluster must not allocate again.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct UsedIds {
     /// The highest lease id in any stripe id on the disks.

@@ -1,12 +1,14 @@
 //! Metadata backups: their stripe ids, catalogue and encryption.
 //!
-//! A backup is one snapshot of every Raft group, split into chunks that are stored as regular
-//! stripes of one shape. A backup must be discoverable without any metadata, so no table references
-//! its stripes. Instead, their ids use a reserved metadata group ([`MetaGroupId::BACKUPS`]), the
-//! backup number as the lease, and the chunk number as the counter. Chunk 0 is the catalogue. It is
-//! written last, so a backup without a catalogue is incomplete. A [`Backup`] is either full, or an
-//! increment that is restored on top of others ([`Chains`]). See `docs/adr/0009-metadata-backup.md`
-//! for the reasons.
+//! A backup is one snapshot of every Raft group, split into chunks. Each chunk is stored as a
+//! regular stripe, and all have the same shape (number of data shards). A backup must be
+//! discoverable without any metadata, so no table references its stripes. Instead, their stripe ids
+//! hold a reserved metadata group ([`MetaGroupId::BACKUPS`]), the backup number in the `lease`
+//! field, and the chunk number in the `counter` field.
+//!
+//! Chunk 0 is the catalogue. It is written last, so a backup without a catalogue is incomplete. A
+//! [`Backup`] is either full, or incremental and restored on top of others ([`Chains`]). See
+//! `docs/adr/0009-metadata-backup.md` for the reasons.
 //!
 //! This module does no I/O: gateways write the stripes, and the restore reads them from the disks.
 
@@ -22,9 +24,9 @@ use serde::{Deserialize, Serialize};
 use tenfour_types::limits::DATA_SHARDS;
 use tenfour_types::{ClusterId, LeaseId, MetaGroupId, Shape, StripeId, Wire};
 
-/// Backup stripes have no stripe row, so their shape is encoded in the stripe id: the counter's
-/// bits from this position up hold the number of omitted data shards. This is part of the on-disk
-/// format.
+/// Backup stripes have no stripe row, so their shape is encoded in the stripe id. The counter's
+/// bits from this position up hold `DATA_SHARDS` minus the stripe's number of data shards. This is
+/// part of the on-disk format.
 const OMITTED_SHARDS_SHIFT: u32 = 56;
 
 /// Returns the stripe id that a backup's chunk has if it is stored as a full 10+4 stripe. Any other
@@ -61,7 +63,8 @@ pub struct Backup {
     /// The id of the backup's series, or 0 if the backup was taken before feature level 3. Only
     /// backups of the same series build on each other, and a restore starts a new series.
     pub series: u128,
-    /// For an incremental backup, the number of the backup that it is based on.
+    /// For an incremental backup, the number of the backup that it is based on; 0 for a full
+    /// backup.
     pub parent: u64,
     /// For an incremental backup, the base log index of each metadata group 1..n. The backup holds
     /// the changes after that index. Empty for a full backup.
@@ -130,7 +133,7 @@ impl Wire for Catalogue {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct GroupSnapshot {
     pub group: MetaGroupId,
-    /// Log index of the snapshot.
+    /// The last Raft log index that the snapshot includes.
     pub applied: u64,
     pub first_chunk: u64,
     pub chunk_count: u64,

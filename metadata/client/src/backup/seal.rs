@@ -34,7 +34,7 @@ pub const fn chunk_bytes_max(shape: Shape) -> usize {
     shape.data_bytes_max() - HEADER_BYTES - TAG_BYTES
 }
 
-/// Error sealing or opening a backup chunk.
+/// Error encrypting or decrypting a backup chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum SealError {
     #[error(

@@ -20,8 +20,8 @@ pub enum ConfigScope {
 }
 
 impl Metadata {
-    /// Reads the current buckets, users and key slots linearizably. Only the changes since the
-    /// cached version are transferred.
+    /// Updates the cached config with a linearizable read, and returns it. Where possible, only the
+    /// changes since the cached version are transferred.
     pub async fn refresh_config(&self) -> Result<Arc<Config>, MetadataError> {
         let cached_config: Arc<Config> = self.config();
         if self.level() < CONFIG_ENTRIES_LEVEL {
@@ -77,8 +77,8 @@ impl Metadata {
         self.config()
     }
 
-    /// Applies all changes after the version of `config`. Returns `None` if the change log does not
-    /// reach back to that version.
+    /// Fetches and applies all changes after the version of `config`. Returns `None` if the config
+    /// change log no longer goes back to that version, or if `config` was never loaded.
     async fn apply_newer_changes(
         &self,
         mut config: Config,

@@ -1,17 +1,18 @@
 //! Exports a consistent snapshot of all Raft groups, in chunks. *Freezing* a group makes one of its
-//! replicas keep a point-in-time snapshot of it.
+//! replicas keep a point-in-time snapshot of it; the group keeps serving requests.
 //!
 //! **Why the snapshot is consistent.** The groups are linked only by fences: numbered changes in
 //! group 0 (the cluster configuration group), which every other metadata group commits in order.
 //! Groups 1..n are frozen first, then group 0. The last fence number that a group has committed
 //! never exceeds the last one that group 0 has issued, and both numbers only increase. So if the
-//! two numbers are equal, no fence was created or committed between the two freezes, and the states
-//! match. If the numbers differ for any group (because a process joined or left, or a bucket
-//! changed), all groups are frozen again.
+//! two numbers are equal, no fence was issued or committed between the two freezes, and the two
+//! snapshots agree. If the numbers differ for any group (because a process joined or left, or a
+//! bucket changed), all groups are frozen again.
 //!
-//! Groups 1..n need not be frozen at the same time. They share no keys. If two groups share a
-//! stripe after a split, each has its own row for that stripe. An object written between two
-//! freezes is therefore either completely in the snapshot or absent.
+//! Groups 1..n need not be frozen at the same time, because each object is described entirely by
+//! one group: they share no keys, and if two groups share a stripe after a split, each has its own
+//! row for it. An object written between two freezes is therefore either completely in the snapshot
+//! or absent.
 
 use crate::api::IndexQuery;
 use crate::client::{Metadata, MetadataError, invalid_response};
@@ -31,8 +32,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
 const SNAPSHOT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// One group's snapshot. The replica keeps the snapshot until this value is dropped, or until a day
-/// after the last read.
+/// A handle to one group's snapshot on a replica. The replica keeps the snapshot until this value
+/// is dropped, or until a day after the last read.
 pub struct Export {
     pub group: MetaGroupId,
     /// Log index of the snapshot.
@@ -67,8 +68,9 @@ impl Metadata {
         self.export_with_retry(Some(base_positions)).await
     }
 
-    /// Lets the replicas discard their change logs before these positions. Best effort: a replica
-    /// that misses the request just keeps its change log for longer.
+    /// Lets the replicas discard the row changes that they keep for incremental backups, up to
+    /// these log indexes. Best effort: a replica that misses the request just keeps them for
+    /// longer.
     pub async fn trim_change_logs(&self, positions: &LogPositions) {
         for connection in self
             .open_dedicated_connections()
@@ -131,8 +133,8 @@ impl Metadata {
         freeze_on_leader(&self.open_dedicated_connections().await, group).await
     }
 
-    /// Opens a separate connection to each replica. A shared connection is closed as soon as it
-    /// stalls, which would abort a long backup.
+    /// Opens a dedicated connection to each replica. The client's shared connections are not used,
+    /// because they are closed as soon as they stall, which would abort a long backup.
     async fn open_dedicated_connections(&self) -> Vec<Result<Arc<Connection>, LinkError>> {
         join_all(
             self.shared
@@ -244,7 +246,7 @@ impl Metadata {
     }
 }
 
-/// Tries each replica in turn until the group's leader has frozen it.
+/// Asks each replica in turn to freeze the group, until the group's leader accepts.
 async fn freeze_on_leader(
     connections: &ConnectionResults,
     group: MetaGroupId,

@@ -1,9 +1,10 @@
-//! Keeps a client's map and config up to date: a long poll detects changes, and a linearizable read
-//! fetches them.
+//! Keeps a client's cluster map and config up to date: a long poll detects changes, and a
+//! linearizable read fetches them.
 //!
 //! A poll is served from one replica's applied state, and that replica may lag or be partitioned.
-//! Polls therefore rotate through the replicas, and the map is also read periodically. The replica
-//! that responds is also asked for the current replica addresses, which may have changed.
+//! Polls therefore rotate through the replicas, and the map is also read periodically. After each
+//! successful poll, the client asks the same replica for the current replica addresses, which may
+//! have changed.
 //!
 //! Where possible, only deltas are transferred, because a thousand processes may request the same
 //! change at once.
@@ -24,9 +25,10 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Minimum and maximum delay after a failed poll, so that restarting replicas are not overwhelmed.
 const POLL_BACKOFF_RANGE: (Duration, Duration) =
     (Duration::from_millis(250), Duration::from_secs(2));
-/// Maximum random delay between polls, per node in the cluster. When many nodes start, each
-/// registration creates a new map epoch. Without a delay, every client would fetch every epoch
-/// separately, which costs a thousand queries per epoch in a large cluster.
+/// The maximum random delay between polls is this value times the number of nodes, up to
+/// `JITTER_MAX`. When many nodes start, each registration creates a new map epoch. Without a delay,
+/// every client would fetch every epoch separately, which costs a thousand queries per epoch in a
+/// large cluster.
 const JITTER_PER_NODE: Duration = Duration::from_micros(500);
 const JITTER_MAX: Duration = Duration::from_millis(500);
 /// Approximate interval at which the map is read even if no poll reports a change.

@@ -92,7 +92,9 @@ fn command_key(command: &IndexCommand) -> Option<(BucketId, &ObjectKey)> {
     }
 }
 
-/// Returns the level that a command needs. A client can name a foreign version id at any level.
+/// Returns the cluster feature level that a command needs. A command that names a version id from
+/// another store needs a higher level than its variant does, and an S3 client can send such an id
+/// at any level.
 fn command_level(command: &IndexCommand) -> Level {
     match command {
         IndexCommand::DeleteVersion {
@@ -143,8 +145,8 @@ impl Metadata {
         groups
     }
 
-    /// Returns `group`, followed by the groups split from it. Any of them may hold rows of stripes
-    /// that were written for `group`.
+    /// Returns `group`, followed by the groups split from it. A stripe table row first committed to
+    /// `group` may now be in any of them.
     pub fn group_with_descendants(&self, group: MetaGroupId) -> Vec<MetaGroupId> {
         self.config().grouping.with_descendants(group)
     }
@@ -338,8 +340,9 @@ impl Metadata {
     }
 }
 
-/// Merges the states that two related groups report for one stripe. A shard is still needed if
-/// either group's row needs it, or if a row may still be committed.
+/// Merges the states that two groups report for one stripe, where one group was split from the
+/// other or both from a common ancestor. A shard is still needed if either group's row needs it, or
+/// if a row may still be committed.
 fn merge_stripe_states(left: StripeState, right: StripeState) -> StripeState {
     match (left, right) {
         (StripeState::Garbage, StripeState::Garbage) => StripeState::Garbage,

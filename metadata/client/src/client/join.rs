@@ -39,8 +39,8 @@ pub struct JoinResponse {
     pub local_address: IpAddr,
 }
 
-/// Performs mutual authentication with a replica using a join token, and sends a request over the
-/// encrypted connection.
+/// Sends a join request to a replica. The two sides first authenticate each other with the join
+/// token, and the connection is encrypted.
 pub async fn request_join(
     address: &HostPort,
     token: &JoinToken,

@@ -1,7 +1,8 @@
-//! A gateway's lease. The lease numbers the gateway's commands and stripes, and tracks which of
-//! them are undecided (have no known outcome yet). Each command, stripe or read in progress is
-//! represented by a ticket. The lease periodically publishes a watermark, which tells a metadata
-//! group that everything below certain numbers has finished.
+//! A gateway's lease. The lease assigns sequence numbers to the gateway's commands and stripes, and
+//! tracks which of them are undecided (have no known outcome yet). Each command, stripe or read in
+//! progress is represented by a ticket. The lease periodically sends each metadata group a
+//! watermark: the command number, stripe number and Raft log index below which all of its commands,
+//! stripes and reads have finished. The group can then free data that they no longer need.
 //!
 //! Invariant: a watermark never passes an undecided command or stripe, or a read in progress. A
 //! ticket that is dropped undecided therefore holds the watermark back until the lease ends. A
@@ -30,15 +31,16 @@ use tenfour_types::{BucketId, CommandId, ConfigVersion, LeaseId, MetaGroupId, St
 use tickets::StripeTicketState;
 
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
-/// An idle lease checks once per this many publish intervals whether to publish its read floor. The
-/// read floor is the lowest log index whose data one of the lease's reads may still use.
+/// Number of publish intervals between two checks of whether an idle lease should publish its read
+/// floor. The read floor is the lowest Raft log index whose data one of the lease's reads may still
+/// use.
 const IDLE_PUBLISH_INTERVAL_COUNT: u64 = 10;
 /// An idle lease publishes only if its read floor has advanced by this many log entries, or if the
-/// lease keeps overwritten or deleted data from being released (freed).
+/// published floor prevents a group from freeing overwritten or deleted data.
 const IDLE_FLOOR_ADVANCE_MIN: u64 = 64;
-/// Maximum number of watermarks sent per publish interval to a group with pending releases. Each
-/// watermark releases one batch of overwritten or deleted data, and millions of entries may be
-/// pending after a backup.
+/// Maximum number of watermarks sent per publish interval to a group with pending releases
+/// (overwritten or deleted data that is not freed yet). The group frees one batch per watermark,
+/// and millions of entries may be pending after a backup.
 const RELEASE_BATCHES_MAX: usize = 32;
 /// A group that takes longer than this to release one batch is considered busy, and gets no further
 /// watermarks until the next publish interval.
@@ -65,7 +67,7 @@ struct State {
     /// Reads in progress, numbered in the order in which they started.
     reads: SequenceTracker,
     groups: BTreeMap<MetaGroupId, GroupState>,
-    /// Whether any ticket was decided since the last watermark was published.
+    /// Whether any command, stripe or read has finished since the last watermark was published.
     has_new_decisions: bool,
     /// Whether any group is waiting for a watermark in order to release overwritten or deleted
     /// data.
@@ -76,11 +78,11 @@ struct State {
 /// The reason for publishing a watermark.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum PublishReason {
-    /// The group has pending releases, and processes a batch with each watermark.
+    /// The group has data that it can free now, and frees one batch per watermark.
     ReleaseReady,
-    /// A ticket of this lease was decided.
+    /// A command, stripe or read of this lease has finished.
     NewDecisions,
-    /// The group cannot release replaced data until this lease's read floor advances.
+    /// The group cannot free overwritten or deleted data until this lease's read floor advances.
     BlocksRelease,
     Idle,
 }
@@ -91,12 +93,12 @@ struct GroupState {
     /// was created by a split, earlier reads queried its parent, but may still depend on data that
     /// now belongs to this group.
     first_read_number: u64,
-    /// Number of reads in progress at each log index.
+    /// Number of reads in progress, keyed by the Raft log index whose state they read.
     read_counts: BTreeMap<u64, usize>,
     /// The highest log index seen in this group's responses.
     highest_applied_index: u64,
     /// The read floor at the previous publish interval. The published floor lags by one interval,
-    /// which gives a read that has just received its response time to acquire a ticket.
+    /// so that a reader has time to acquire a ticket after it receives its response.
     previous_read_floor: u64,
     published_watermark: Watermark,
 }
@@ -203,9 +205,9 @@ impl Lease {
         }
     }
 
-    /// Keeps the data that a read saw at this log index from being released, until the ticket is
+    /// Keeps the data that a read saw at this log index from being freed, until the ticket is
     /// dropped. Must be called immediately after the response arrives, with no `.await` in between.
-    /// [`Lease::query`] has no such restriction.
+    /// [`Lease::query`] avoids this restriction by pinning before it sends the query.
     pub fn pin_read(&self, group: MetaGroupId, log_index: u64) -> ReadTicket {
         let mut state = self.shared.state.lock();
         state.group(group).pin(log_index);
@@ -218,8 +220,8 @@ impl Lease {
         }
     }
 
-    /// Reads linearizably, and keeps the result's data from being released until the ticket is
-    /// dropped.
+    /// Reads linearizably. The object data that the response refers to is not freed until the
+    /// returned ticket is dropped.
     pub async fn query(
         &self,
         group: MetaGroupId,
@@ -240,7 +242,7 @@ impl Lease {
     }
 
     /// Ends the lease. Further commits under it are rejected, and its undecided commands and
-    /// stripes are released. Call this only when no request is in flight.
+    /// stripes no longer hold back garbage collection. Call this only when no request is in flight.
     pub async fn end(self) -> Result<(), MetadataError> {
         self.shared.state.lock().is_ended = true;
         match self
@@ -320,11 +322,12 @@ impl Shared {
         Ok(())
     }
 
-    /// Publishes to every group. Returns whether any release is still waiting for a watermark.
+    /// Publishes watermarks to all groups that need one. Returns whether any group still needs a
+    /// watermark from this lease to free data.
     async fn publish_all(&self, has_new_decisions: bool) -> Result<bool, MetadataError> {
         let mut has_pending_releases = false;
         for group in self.metadata.index_groups() {
-            // The same query returns the group's applied index, which lets the read floor advance
+            // The query also returns the group's applied index, which lets the read floor advance
             // even without reads.
             let (pending_release, log_index) = self.oldest_pending_release(group).await?;
             let can_release = pending_release.is_some_and(|release| release.is_releasable);
@@ -357,7 +360,8 @@ impl Shared {
         group: MetaGroupId,
     ) -> Result<(Option<PendingRelease>, u64), MetadataError> {
         let response = match self.metadata.query(group, IndexQuery::PendingRelease).await {
-            // During an upgrade, the cluster may not support this query yet.
+            // During an upgrade, the cluster may not support this query yet. Fall back to a cheap
+            // query, only to learn the applied index.
             Err(MetadataError::FeatureLevelTooLow { .. }) => {
                 self.metadata
                     .query(
@@ -377,10 +381,11 @@ impl Shared {
         Ok((pending_release, response.applied))
     }
 
-    /// Resends the same watermark for as long as the group has more data to release. The watermark
-    /// is not advanced, so that a read that has just received its response has one publish interval
-    /// to acquire a ticket. After each batch, this function sleeps for as long as the batch took,
-    /// which leaves the group time for other work.
+    /// Resends the same watermark while the group has more data to free, up to
+    /// `RELEASE_BATCHES_MAX` times. The watermark is not advanced, because a reader must have a
+    /// whole publish interval to acquire a ticket after it receives its response. After each batch,
+    /// this function sleeps for as long as the batch took, which leaves the group time for other
+    /// work.
     async fn drain_releases(
         &self,
         group: MetaGroupId,

@@ -1,8 +1,8 @@
 //! The client's view of the cluster feature level. The level only increases, so a feature that was
 //! allowed stays allowed.
 //!
-//! Invariant: a client sends no message of a newer level until the cluster has reached that level,
-//! because an older replica could not apply the message.
+//! Invariant: a client sends a message that was introduced at feature level N only once the cluster
+//! has reached level N, because an older replica could not apply the message.
 
 use crate::api::{ClusterCommand, ClusterQuery, ClusterResponse, LevelStatus};
 use crate::client::{Metadata, MetadataError};
@@ -20,8 +20,8 @@ impl Metadata {
         Level(self.shared.level.load(Ordering::Relaxed))
     }
 
-    /// Reads the cluster's feature level, and what prevents raising it. Replicas that predate
-    /// feature levels count as level 1.
+    /// Fetches the cluster's feature level and the processes that prevent raising it, and updates
+    /// the cached level. Replicas that predate feature levels count as level 1.
     pub async fn refresh_level(&self) -> Result<LevelStatus, MetadataError> {
         match self.cluster_query_unchecked(ClusterQuery::Level).await {
             Ok(ClusterResponse::Level(mut status)) => {
@@ -77,7 +77,8 @@ impl Metadata {
         Ok(self.refresh_level().await?.level)
     }
 
-    /// Fails unless the cluster is at this level, or reaches it shortly.
+    /// Waits up to `LEVEL_WAIT_TIMEOUT` for the cluster to reach at least `required_level`, and
+    /// fails if it does not.
     pub async fn require_level(&self, required_level: Level) -> Result<(), MetadataError> {
         let deadline = tokio::time::Instant::now() + LEVEL_WAIT_TIMEOUT.scaled();
         while required_level > self.level() {

@@ -1,4 +1,5 @@
-//! Listing over metadata groups 1..n: fetches one page from each, and merges them in key order.
+//! Object listings. Fetches one page from each metadata group that stores objects (all but group
+//! 0), and merges the pages in key order.
 
 use crate::api::index::{IndexResponse, VersionListEntry, VersionPage, VersionsRequest};
 use crate::api::{IndexQuery, ListEntry, ListPage, ListRequest};
@@ -7,7 +8,7 @@ use tenfour_types::ConfigVersion;
 
 impl Metadata {
     /// Returns one page of the object listing, merged from all groups, and the newest config
-    /// version that any group has committed. The page reflects everything acknowledged before the
+    /// version that any group has committed. The page reflects every write acknowledged before the
     /// call.
     pub async fn list(
         &self,

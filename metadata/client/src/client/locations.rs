@@ -1,4 +1,5 @@
-//! Locations and membership of metadata groups that run on only some of the replicas.
+//! Placement of metadata groups on replicas, and membership changes, for clusters in which not
+//! every replica hosts every group.
 
 use crate::api::cluster::Locations;
 use crate::api::{ClusterCommand, ClusterQuery, ClusterResponse};
@@ -88,7 +89,8 @@ impl Metadata {
         }
     }
 
-    /// Adds one voter to a group and removes another, in a single change.
+    /// In a single membership change, promotes `added_voter` from learner to voter, and removes
+    /// `removed_replica` from the group.
     async fn change_group_voters(
         &self,
         group: MetaGroupId,
@@ -105,8 +107,8 @@ impl Metadata {
         .await
     }
 
-    /// Like `change_group_voters`, but only if the membership is still the one committed at
-    /// `membership_index`.
+    /// Like `change_group_voters`, but only if the group's membership has not changed since the
+    /// Raft log index `membership_index`.
     pub async fn change_voters_if_unchanged(
         &self,
         group: MetaGroupId,

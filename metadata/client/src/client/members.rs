@@ -24,7 +24,7 @@ const DIGEST_TIMEOUT: Duration = Duration::from_secs(600);
 /// retry.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How long one replica has been waiting to flush a group's full memtables to disk.
+/// How long a group's full memtables have been waiting to be flushed to disk on one replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FlushWait {
     pub replica: u64,
@@ -33,8 +33,8 @@ pub struct FlushWait {
 }
 
 impl Metadata {
-    /// Queries all known replicas concurrently. A voter that lags behind its leader is given up to
-    /// a second to reach the index that the leader reported.
+    /// Fetches the status of all known replicas concurrently. A voter that lags behind its leader
+    /// is given up to a second to reach the leader's reported applied index.
     pub async fn status(&self) -> Result<MetadataStatus, MetadataError> {
         let deadline = Instant::now() + STATUS_TIMEOUT.scaled();
         let initial_links = self.shared.router.links();
@@ -117,7 +117,7 @@ impl Metadata {
             .collect()
     }
 
-    /// Returns the latency metrics of the replicas that respond, by id.
+    /// Returns the latency metrics of the replicas that respond, keyed by replica id.
     pub async fn metrics(&self) -> BTreeMap<u64, ReplicaMetrics> {
         let links = self.shared.router.links();
         let requests = links.iter().map(|link| async move {
@@ -129,7 +129,8 @@ impl Metadata {
                 STATUS_TIMEOUT.scaled(),
             )
             .await?;
-            // An older release responds with another type, which fails to decode.
+            // A replica of an older release responds with a different type. Decoding then fails,
+            // and the replica is omitted.
             response.decode::<(u64, ReplicaMetrics)>()
         });
         // The map deduplicates replicas that have several addresses.
@@ -219,7 +220,7 @@ impl Metadata {
     }
 
     /// Promotes a learner to voter and removes another replica, in one membership change per group.
-    /// The removed replica may then be stopped. Idempotent.
+    /// Once this returns, the removed replica can be shut down. Idempotent.
     pub async fn change_voters(
         &self,
         added_voter: Option<u64>,
@@ -266,7 +267,8 @@ impl Metadata {
             .collect())
     }
 
-    /// Lets a replica that lost its store rejoin a group under its new id. Idempotent.
+    /// Lets a replica that lost its database rejoin a group under the new id `replica_id`,
+    /// replacing the old member at the same address. Idempotent.
     pub async fn rejoin_group(
         &self,
         group: MetaGroupId,
@@ -276,10 +278,10 @@ impl Metadata {
             .await
     }
 
-    /// Returns the group after `group`, for a membership change that visits every group. If `group`
-    /// is the last known group, this function refreshes the config first, because a concurrent
-    /// split may have created another group with the old members. Groups created after that refresh
-    /// inherit the new members.
+    /// Returns the group with the next higher id, for applying a membership change to every group
+    /// in turn. If `group` is the last known group, this function refreshes the config first,
+    /// because a concurrent split may have created another group with the old members. Groups
+    /// created after that refresh inherit the new members.
     pub(super) async fn group_after(
         &self,
         group: MetaGroupId,
@@ -319,8 +321,8 @@ impl Metadata {
 /// over as leader.
 ///
 /// Polls until the deadline, or until the replica's applied index reaches the leader's reported
-/// index in every group where the replica votes. A lagging replica is polled at least once. Updates
-/// the indexes of the lagging groups in `replica_status`.
+/// applied index in every group where the replica votes. A lagging replica is polled at least once.
+/// Updates the last log index and applied index of the lagging groups in `replica_status`.
 async fn wait_for_catch_up(
     replica_link: &Link,
     replica_status: &mut ReplicaStatus,

@@ -1,9 +1,10 @@
-//! The metadata client, which finds leaders, reconnects, and retransmits commands under the same
-//! id.
+//! The metadata client, which finds Raft leaders, reconnects, and retransmits commands with their
+//! original command id.
 //!
-//! The client keeps cluster state only in versioned caches, and each linearizable response carries
-//! the version under which it was produced. A command whose outcome is unknown at the deadline is
-//! reported as [`MetadataError::OutcomeUnknown`], never as failed.
+//! The client caches the cluster map and config, each with a version. A linearizable response
+//! carries the version that the server used, so that a stale cache can be detected. A command whose
+//! outcome is unknown at the deadline is reported as [`MetadataError::OutcomeUnknown`], never as
+//! failed.
 
 mod config;
 mod export;
@@ -53,7 +54,8 @@ use tokio::sync::{Mutex, watch};
 
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Configuration of a metadata client.
+/// Connection options of a metadata client. Unrelated to `Config`, which holds the cluster's
+/// buckets and users.
 #[derive(Clone)]
 pub struct MetadataConfig {
     pub cluster: ClusterId,
@@ -141,10 +143,10 @@ struct Shared {
     /// Publishes the map's epoch to waiters.
     epoch: watch::Sender<Epoch>,
     config: ArcSwap<Config>,
-    /// Notified after a config has been cached.
+    /// Notified after `config` has been updated.
     config_changes: watch::Sender<()>,
     scope: ConfigScope,
-    /// Held while all pages of the config are loaded.
+    /// Held during a full, page-by-page load of the config.
     config_load_lock: Mutex<()>,
     replicas: watch::Sender<Replicas>,
     /// The cluster's cached feature level, which only increases.
@@ -152,7 +154,8 @@ struct Shared {
 }
 
 impl Metadata {
-    /// Connects to the cluster, reads its map and config, and keeps them up to date.
+    /// Connects to the cluster, loads the cluster map and the config (buckets and users), and
+    /// starts a background task that keeps both up to date.
     pub fn connect(config: MetadataConfig) -> BoxFuture<'static, Result<Self, MetadataError>> {
         Self::connect_with_scope(config, ConfigScope::Full)
     }
@@ -237,17 +240,18 @@ impl Metadata {
         self.shared.config.load_full()
     }
 
-    /// Sends a command to group 0 (the cluster configuration group), and returns once every other
-    /// metadata group has committed the resulting fences (its copies of the change). If the leader
-    /// fails, the command is retransmitted under the same random id, so it is applied only once.
+    /// Sends a command to group 0 (the cluster configuration group). If the other metadata groups
+    /// must know of the change, it is forwarded to them as fence commands, and this returns once
+    /// they have all committed those. If the leader fails, the command is retransmitted under the
+    /// same random id, so it is applied only once.
     pub async fn cluster_command(
         &self,
         command: ClusterCommand,
     ) -> Result<ClusterReply, MetadataError> {
         self.require_level(CLUSTER_COMMAND_COUNTS.level_of(&command))
             .await?;
-        // Reject an oversized document in the client. If it did not fit into a Raft entry, it would
-        // never reach the state machine's own size check.
+        // Reject an oversized bucket configuration document here: one that does not fit into a Raft
+        // entry would never reach the state machine's own size check.
         if let ClusterCommand::ChangeBucket {
             change: BucketChange::Document {
                 text: Some(text), ..

@@ -14,8 +14,8 @@ const MEMBERSHIP_LOG_ID_LEVEL: Level = Level(3);
 /// The members of the metadata service.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Replicas {
-    /// Term and index of the Raft membership entry. Used to discard stale reports, since a removed
-    /// replica keeps reporting an older membership.
+    /// Term and index of the Raft membership entry. Used to discard stale responses, since a
+    /// removed replica keeps reporting an older membership.
     membership_log_id: (u64, u64),
     /// Addresses by replica id.
     pub addresses: BTreeMap<u64, HostPort>,

@@ -1,4 +1,4 @@
-//! Reads and changes the replication queues of the metadata groups.
+//! Reads and changes the S3 bucket replication queues, which the metadata groups store.
 
 use crate::api::index::replication::{BACKLOGS_MAX, BacklogView, QueueChange, TaskPage, TaskState};
 use crate::api::{Envelope, IndexCommand, IndexQuery, IndexReply, IndexResponse};

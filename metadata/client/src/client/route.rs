@@ -18,13 +18,14 @@ use tenfour_types::backoff::Backoff;
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{HostPort, MetaGroupId, Scaled};
 
-/// Attempt timeout for commands of group 0. Such a command may wait until every other group has
-/// committed the change as a fence.
+/// Attempt timeout for commands to the cluster configuration group (group 0). It is long, because
+/// such a command may wait until the change has been committed in every other group too.
 const CLUSTER_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
 /// Attempt timeout for membership changes, which wait for the new replica to catch up.
 const MEMBERS_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Attempt timeout for heartbeats. It leaves time to try other replicas within the same heartbeat
-/// if the leader fails. Otherwise the new leader might mark the node down before hearing from it.
+/// Attempt timeout for heartbeats. It is shorter than the heartbeat's overall timeout, so that
+/// other replicas can be tried if the leader fails. Otherwise the new leader might mark the node
+/// down before hearing from it.
 const HEARTBEAT_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(700);
 /// Minimum and maximum delay between passes over the replicas while there is no leader. The delay
 /// doubles after each pass. Jitter keeps all clients from retrying at the same moment.
@@ -32,10 +33,10 @@ const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(10), Duration
 /// Default limit on the number of learned addresses. A learned address was reported by a replica
 /// rather than configured.
 const LEARNED_ADDRESSES_MAX: usize = 16;
-/// The limit on learned addresses while all of them are connected. It is higher, because any
-/// connected replica may lead a group and should not be evicted.
+/// The higher limit that applies while every learned address has an open connection: a connected
+/// replica may lead a group, and should not be evicted.
 const CONNECTED_ADDRESSES_MAX: usize = 128;
-/// Number of groups whose leaders are cached.
+/// Leaders are cached only for groups whose id is below this number.
 const CACHED_LEADERS_MAX: usize = 128;
 
 pub(super) struct Router {
@@ -45,18 +46,18 @@ pub(super) struct Router {
     configured_address_count: usize,
     /// Current limit on learned addresses.
     learned_addresses_max: AtomicUsize,
-    /// Index of the learned address that is considered first for eviction; approximately the
-    /// oldest.
+    /// Index, counted from the first learned address in `links`, at which the search for an address
+    /// to evict starts. Points approximately at the oldest one.
     eviction_cursor: AtomicUsize,
-    /// Position in `links` of each group's likely leader.
+    /// For each group id, the index in `links` of the group's likely leader.
     leader_positions: Vec<AtomicUsize>,
 }
 
 /// The result of sending a request to one replica.
 enum AttemptOutcome {
     Response(Frame),
-    /// The request had no effect. Holds the likely leader's position in `links`, if known, and the
-    /// reason for the failure.
+    /// The request had no effect (the replica is unreachable, overloaded or not the leader). Holds
+    /// the likely leader's position in `links`, if known, and the reason for the failure.
     Redirect(Option<usize>, String),
     /// The request may have been applied.
     OutcomeUnknown,
@@ -121,10 +122,11 @@ impl Router {
     }
 
     /// Sends a request to the group's leader, retrying until `timeout`. On timeout, returns
-    /// `timeout_error` if a replica may have received the request.
+    /// `timeout_error` if a replica may have received the request, and `Unavailable` otherwise.
     ///
-    /// Commands pass [`MetadataError::OutcomeUnknown`] as `timeout_error`. Once a command may have
-    /// been received, any later error is also reported as an unknown outcome.
+    /// Passing [`MetadataError::OutcomeUnknown`] as `timeout_error` marks the request as a command.
+    /// Once a command may have been received, any later error is also reported as an unknown
+    /// outcome.
     pub(super) async fn request<T: DeserializeOwned>(
         &self,
         kind: Kind,
@@ -164,7 +166,8 @@ impl Router {
             {
                 Ok(AttemptOutcome::Response(frame)) => {
                     self.set_leader_position(group, position);
-                    // A command that got a reply was applied, even if the reply cannot be decoded.
+                    // A command that got a reply was applied. If the reply cannot be decoded,
+                    // report an unknown outcome, not a failure.
                     return frame.decode_extensible().ok_or(if is_command {
                         timeout_error
                     } else {
@@ -289,7 +292,7 @@ impl Router {
         Some(self.add_address(&address.parse().ok()?))
     }
 
-    /// Raises the limit on learned addresses to fit this many replicas.
+    /// Raises the limit on learned addresses to at least twice `replica_count`.
     pub(super) fn reserve_addresses(&self, replica_count: usize) {
         self.learned_addresses_max
             .fetch_max(2 * replica_count, Ordering::Relaxed);
@@ -337,7 +340,8 @@ impl Router {
         self.configured_address_count + position
     }
 
-    /// Creates a new link, not shared with the router, to the replica at `address`.
+    /// Creates a separate link (a reconnecting connection) to the replica at `address`, without
+    /// adding it to `links`.
     pub(super) fn link_to(&self, address: &HostPort) -> Link {
         Link::new(
             address.clone(),
@@ -398,8 +402,8 @@ mod tests {
 
     const CLUSTER: ClusterId = ClusterId([3; 16]);
 
-    /// Starts a mock replica that responds to every request with `response`, or disconnects if it
-    /// is `None`.
+    /// Starts a mock replica that responds to every request with a frame of kind `response` and the
+    /// body "no". If `response` is `None`, it disconnects instead.
     async fn spawn_mock_replica(id: u64, response: Option<Kind>) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();

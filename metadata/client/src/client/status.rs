@@ -37,13 +37,14 @@ pub struct ReplicaStatus {
 pub struct MetadataStatus {
     /// The replicas that responded, with their addresses, ordered by id.
     pub replicas: Vec<(HostPort, ReplicaStatus)>,
-    /// Addresses that did not respond, except those known not to belong to a member.
+    /// Addresses that did not respond. Addresses that are known to belong to no current member are
+    /// omitted.
     pub unreachable: Vec<HostPort>,
 }
 
 impl MetadataStatus {
-    /// Returns the leader's view of the group, or, without a leader, the view of the replica with
-    /// the highest term and applied index.
+    /// Returns the group's status as reported by its leader. If no leader responded, uses the
+    /// replica with the highest term and applied index.
     pub fn group(&self, group: MetaGroupId) -> Option<&GroupStatus> {
         self.most_authoritative_status(group)
             .map(|(_, group_status)| group_status)
@@ -57,7 +58,7 @@ impl MetadataStatus {
             .map(|(replica, _)| replica)
     }
 
-    /// Returns the view of each group, as chosen by [`MetadataStatus::group`].
+    /// Returns the status of each group, as chosen by [`MetadataStatus::group`].
     pub fn groups(&self) -> impl Iterator<Item = &GroupStatus> {
         let group_statuses = self
             .replicas
@@ -121,7 +122,8 @@ impl MetadataStatus {
 
     /// Returns two counts: the group's voters that are up to date, and those that respond but lag.
     ///
-    /// A voter lags if it lacks any entry that the leader had applied.
+    /// A voter lags if it has not applied every entry that the leader had applied, is more than
+    /// `LAG_ENTRIES_MAX` entries behind the leader's log, or needs a snapshot.
     /// [`Metadata::status`](crate::Metadata::status) has already given each voter a second to catch
     /// up.
     pub fn count_voters(&self, leader_status: &GroupStatus) -> (usize, usize) {

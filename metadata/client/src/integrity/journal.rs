@@ -58,8 +58,9 @@ fn newest_journal(database_dir: &Path) -> io::Result<Option<PathBuf>> {
     Ok(newest_number_and_path.map(|(_, path)| path))
 }
 
-/// Returns the first sequence number that is not covered by the newest journal's intact batches, or
-/// `None` if the journal is new and has no batches.
+/// Returns the sequence number that follows the newest journal's last intact batch. If its first
+/// batch is already damaged, returns that batch's number. Returns `None` if there is no journal, or
+/// it has no readable batch header.
 pub fn first_missing_sequence(database_dir: &Path) -> io::Result<Option<u64>> {
     let Some(path) = newest_journal(database_dir)? else {
         return Ok(None);

@@ -28,9 +28,9 @@ const TRAILER_MAGIC: &[u8] = b"SFA!\x01\0";
 /// Far larger than any valid table of contents.
 const TABLE_OF_CONTENTS_BYTES_MAX: u64 = 1 << 20;
 
-/// Verifies the checksums of the table lists, and of each listed table's table of contents.
-/// Unlisted tables are ignored: they are half-written leftovers of a power cut, and fjall removes
-/// them. Blocking.
+/// Verifies the checksums of the table lists, and of the table of contents in each listed table
+/// (SST file). Unlisted files are ignored: they are half-written leftovers of a power cut, and
+/// fjall removes them. Blocking.
 pub fn check_tables(database_dir: &Path) -> io::Result<()> {
     for keyspace_dir in list_dir(&database_dir.join("keyspaces"))? {
         let table_ids = check_table_list(&keyspace_dir)?;
@@ -60,7 +60,7 @@ fn list_dir(dir: &Path) -> io::Result<Vec<PathBuf>> {
 /// Verifies a keyspace's table list, and returns the table ids in it.
 fn check_table_list(keyspace_dir: &Path) -> io::Result<BTreeSet<u64>> {
     let current_file_bytes = match fs::read(keyspace_dir.join("current")) {
-        // The keyspace was still being created.
+        // There is no `current` file if the keyspace was still being created.
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(BTreeSet::new()),
         read_result => read_result?,
     };
@@ -131,8 +131,7 @@ fn check_table_of_contents(table_path: &Path) -> io::Result<()> {
     };
     let mut trailer = [0; TRAILER_BYTES as usize];
     file.read_exact_at(&mut trailer, trailer_offset)?;
-    // A missing magic number needs no error here: an unfinished table is not listed, and for a
-    // listed table fjall reports the error itself.
+    // If the magic number is missing, fjall reports the error itself when it opens the table.
     let Some(fields) = trailer.strip_prefix(TRAILER_MAGIC) else {
         return Ok(());
     };

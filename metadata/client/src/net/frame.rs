@@ -1,9 +1,9 @@
 //! The frame format: length of the rest (4 bytes), request id (8), kind (1), metadata group (2),
 //! body. Numbers are little-endian.
 //!
-//! The body is encoded with postcard, or is raw bytes if it is only being forwarded. The parser
-//! never panics. It rejects a length above `MESSAGE_BYTES_MAX` (`RESPONSE_BYTES_MAX` for responses)
-//! before allocating memory.
+//! The body is encoded with postcard; a body that is only being forwarded is copied without
+//! decoding. The parser never panics. It rejects a length above `MESSAGE_BYTES_MAX`
+//! (`RESPONSE_BYTES_MAX` for responses) before allocating memory.
 
 use bytes::{Buf, Bytes, BytesMut};
 use serde::{Serialize, de::DeserializeOwned};
@@ -15,8 +15,8 @@ use tokio::net::tcp::OwnedReadHalf;
 
 const LENGTH_BYTES: usize = 4;
 const HEADER_BYTES: usize = 11;
-/// Maximum encoded size of the trailing fields that an older sender omits. `decode_extensible` pads
-/// the body with this many zeros.
+/// Maximum encoded size of the trailing fields that a sender of an older release omits.
+/// `decode_extensible` pads the body with this many zeros.
 const EXTENSION_BYTES_MAX: usize = 256;
 /// Initial size of the read buffer, and the minimum free space reserved before each read.
 const READ_BUFFER_BYTES: usize = 32 << 10;
@@ -37,17 +37,17 @@ pub enum Kind {
     SnapshotEnd = 5,
     /// Between replicas: initialises a group of a new cluster.
     Initialise = 6,
-    /// Between replicas: queries how much of an interrupted snapshot has arrived. Requires feature
-    /// level 3.
+    /// Between replicas: queries how much of an interrupted snapshot transfer was received.
+    /// Requires feature level 3.
     SnapshotResume = 7,
     /// Between replicas: one heartbeat for all groups that the sender leads. Requires feature level
     /// 3.
     GroupHeartbeats = 8,
     /// Between replicas: a leader checks that it still leads a group. Requires feature level 3.
     ConfirmLeader = 9,
-    /// A command for one of metadata groups 1..n.
+    /// A command for a metadata group that stores objects (any group but 0).
     Commit = 16,
-    /// A read of one of metadata groups 1..n.
+    /// A read of a metadata group that stores objects (any group but 0).
     Query = 17,
     /// A command for the cluster configuration group (group 0).
     ClusterCommand = 18,
@@ -55,15 +55,15 @@ pub enum Kind {
     ClusterQuery = 19,
     /// A node's heartbeat.
     Heartbeat = 20,
-    /// A long poll for changes to the map or config.
+    /// A long poll for changes to the cluster map or config.
     Watch = 21,
-    /// Requests this replica's status.
+    /// Requests the receiving replica's status.
     Status = 22,
-    /// Requests this replica's identity and what it knows of the cluster.
+    /// Requests the receiving replica's identity and what it knows of the cluster.
     Identify = 23,
     /// Lists or changes a group's members.
     Members = 24,
-    /// Requests the digest of a group's tables on this replica.
+    /// Requests the digest of a group's tables on the receiving replica.
     Digest = 25,
     /// Takes a snapshot of a group for a backup, or reads the next chunk of that snapshot.
     Export = 26,
@@ -138,8 +138,8 @@ impl Frame {
         Self::write_with(out, id, kind, group, postcard_encoder(value))
     }
 
-    /// Like `write`, but with the higher size limit for responses that grow with the cluster. The
-    /// receiver must use [`FrameReader::for_responses`].
+    /// Like `write`, but writes a `Done` response, with the higher size limit for responses whose
+    /// size grows with the cluster. The receiver must use [`FrameReader::for_responses`].
     pub fn write_large<T: Serialize>(
         out: &mut Vec<u8>,
         id: u64,
@@ -256,8 +256,8 @@ impl FrameReader {
         }
     }
 
-    /// Raises the frame size limit to `RESPONSE_BYTES_MAX`. Clients use this, since some responses
-    /// grow with the cluster.
+    /// Raises the frame size limit to `RESPONSE_BYTES_MAX`. Clients use this, since the size of
+    /// some responses grows with the cluster.
     pub fn for_responses(self) -> Self {
         Self {
             max_bytes: RESPONSE_BYTES_MAX,

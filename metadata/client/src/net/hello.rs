@@ -17,8 +17,8 @@ pub struct Hello {
     /// other fields, so that older versions ignore it.
     #[serde(skip)]
     pub max_feature_level: Level,
-    /// The sender's encryption offer for this connection. `to_bytes` appends it after the feature
-    /// level, so that older versions ignore it.
+    /// Whether the sender supports or prefers encryption on this connection. `to_bytes` appends it
+    /// after the feature level, so that older versions ignore it.
     #[serde(skip)]
     pub encryption: EncryptionOffer,
 }
@@ -27,8 +27,8 @@ pub struct Hello {
 pub enum Role {
     /// A gateway, node or operator command.
     Client,
-    /// A metadata replica. `incarnation` identifies its store, and changes when a lost store is
-    /// recreated.
+    /// A metadata replica. `incarnation` identifies its local database, and changes when a lost
+    /// database is recreated.
     Replica { id: u64, incarnation: u128 },
 }
 

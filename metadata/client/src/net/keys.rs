@@ -28,7 +28,8 @@ impl EncryptionSetupError {
 }
 
 impl ConnectionKeys {
-    /// Derives keys if the offers call for encryption. Fails if the offers are incompatible.
+    /// Derives keys if the encryption offers in the two hellos result in an encrypted connection.
+    /// Fails if one end requires encryption and the other does not support it.
     pub async fn negotiate(
         session: Session,
         stream: &mut TcpStream,

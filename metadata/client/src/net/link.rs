@@ -3,8 +3,8 @@
 //!
 //! Many requests can be in flight. Responses arrive in any order and are matched by id. Each caller
 //! enforces its own timeout, and abandons its request when the timeout expires. If several requests
-//! are abandoned while nothing is received, the connection is closed. A peer that vanished silently
-//! therefore does not block later requests.
+//! are abandoned while nothing is received, the connection is closed, so that a peer that died
+//! without closing its socket does not block later requests.
 
 use crate::net::{ConnectionKeys, Frame, FrameReader, Hello, Kind, Outbox, Role};
 use parking_lot::Mutex;
@@ -50,7 +50,7 @@ pub enum LinkError {
         "the metadata request was not sent: it is too large, or too many requests are in flight"
     )]
     NotSent,
-    /// Possibly sent: the connection broke before the response arrived.
+    /// Possibly sent: the connection broke, or the request timed out, before the response arrived.
     #[error("connection lost before the metadata replica responded")]
     ConnectionLost,
 }
@@ -60,7 +60,7 @@ pub enum LinkError {
 static LOG_LIMITER: LazyLock<Mutex<LogLimiter>> = LazyLock::new(Mutex::default);
 
 impl LinkError {
-    /// Logs the error at most once a minute.
+    /// Logs the error. Identical errors are logged at most once a minute.
     pub fn log(&self, now: Instant) {
         if let Some(suppressed_count) = LOG_LIMITER.lock().admit(&self.to_string(), now) {
             tracing::warn!(
@@ -95,17 +95,19 @@ impl Identity {
 pub enum ExpectedPeer {
     /// Any replica of the cluster.
     AnyReplica,
-    /// This replica, with this incarnation of its store.
+    /// Only the replica with this id. `incarnation` identifies its local database, and changes if
+    /// that was lost and recreated.
     Replica { id: u64, incarnation: u128 },
 }
 
-/// An on-demand connection to one address.
+/// A handle to one replica address, which connects on demand and reconnects after a failure.
 pub struct Link {
     address: HostPort,
     identity: Identity,
     expected_peer: ExpectedPeer,
     current: Mutex<Option<Arc<Connection>>>,
-    /// Held while connecting, so that only one caller connects at a time.
+    /// Held while connecting, so that only one caller connects at a time. Also guards the record of
+    /// failed attempts.
     connect_lock: tokio::sync::Mutex<ConnectFailures>,
 }
 
@@ -173,8 +175,8 @@ impl Link {
             .cloned()
     }
 
-    /// Returns the live connection, connecting if needed. One caller connects while the others
-    /// wait, and a failure is cached for the backoff period.
+    /// Returns the open connection, connecting first if needed. One caller connects while the
+    /// others wait. After a failure, calls return the same error until the backoff period ends.
     pub async fn connection(&self) -> Result<Arc<Connection>, LinkError> {
         if let Some(connection) = self.current_connection() {
             return Ok(connection);
@@ -383,7 +385,8 @@ impl Connection {
             .outbox
             .enqueue(|out| Frame::write_with(out, id, kind, group, encode))
         {
-            // The outbox may close just before the connection is marked closed.
+            // The outbox may close just before the connection is marked closed. Report that as a
+            // lost connection, not as an oversized request.
             return Err(if self.outbox.is_closed() {
                 LinkError::ConnectionLost
             } else {

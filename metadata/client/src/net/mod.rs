@@ -2,12 +2,13 @@
 //! before the first request.
 //!
 //! The transport is independent of Raft and of the state machines: a frame has a kind, a group and
-//! a body. One listener serves clients and peers, and a process keeps one connection to each
-//! replica, shared by all groups.
+//! a body. One listener serves both clients and other replicas, and a process keeps one connection
+//! to each replica, shared by all groups.
 //!
 //! Both ends prove possession of the cluster key and send their cluster id, so that another
-//! cluster's process is rejected. A replica also sends its store's incarnation, so that a replica
-//! that lost its store is not mistaken for a member. Traffic is encrypted if both ends agree.
+//! cluster's process is rejected. A replica also sends its incarnation (an id that changes when its
+//! database is recreated), so that a replica that lost its data is not mistaken for the member that
+//! it used to be. Traffic is encrypted if both ends agree.
 
 pub mod frame;
 mod hello;

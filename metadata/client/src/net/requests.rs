@@ -1,5 +1,5 @@
-//! The requests that replicas serve besides commands and queries: group membership, and exports for
-//! backups.
+//! Requests to replicas other than state machine commands and queries: group membership, and
+//! exports for backups.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -13,8 +13,8 @@ pub const RESUMABLE_SNAPSHOTS_LEVEL: Level = Level(3);
 /// message.
 pub const GROUP_HEARTBEATS_LEVEL: Level = Level(3);
 
-/// Body of a status request that asks for the replica's latency metrics instead of its status.
-/// Older versions respond with a status anyway.
+/// Body of a status request that asks for the replica's latency metrics instead of its status. A
+/// replica of an older release ignores the body, and responds with its status.
 pub const METRICS_REQUEST: u8 = 2;
 
 /// A change to, or a query of, a group's membership.
@@ -24,8 +24,8 @@ pub enum MembersRequest {
     AddLearner { id: u64, address: SocketAddr },
     /// Makes exactly these replicas the voters. All others leave the group.
     SetVoters(BTreeSet<u64>),
-    /// Lets a replica that lost its store rejoin under this new id, replacing the old member at the
-    /// same address.
+    /// Lets a replica that lost its database rejoin under the new id `id`, replacing the old member
+    /// at the same address.
     Rejoin { id: u64 },
     /// Lists the members and their addresses. Any replica may respond, so the list may be stale.
     List,
@@ -39,8 +39,9 @@ pub enum MembersRequest {
     /// Like `List`, but also returns the log id of the membership entry, so that the client can
     /// tell which of two lists is newer. Requires feature level 3.
     ListVersioned,
-    /// Like `ChangeVoters`, but only if the membership has not changed since `membership_index`, so
-    /// that a delayed or duplicate request has no effect. Requires feature level 3.
+    /// Like `ChangeVoters`, but only if the membership has not changed since the Raft log index
+    /// `membership_index`, so that a delayed or duplicate request has no effect. Requires feature
+    /// level 3.
     ChangeVotersIfUnchanged {
         membership_index: u64,
         added: Option<u64>,
@@ -57,8 +58,8 @@ pub struct VersionedMembers {
     pub members: Vec<(u64, String)>,
 }
 
-/// The response to `Kind::ConfirmMembers`. A group returns `None` instead while its membership is
-/// changing.
+/// The response to `Kind::ConfirmMembers`. It is sent in an `Option`, which is `None` while a
+/// membership change is in progress.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Members {
     /// Index of the membership's log entry.
@@ -80,16 +81,17 @@ pub enum ExportRequest {
     Begin,
     /// Returns the next chunk of the export with this id. An empty chunk marks the end.
     Next(u64),
-    /// Cancels the rest of the export with this id.
+    /// Cancels the export with this id.
     End(u64),
-    /// Like `Begin`, but followers can serve it too. Only for groups 1..n. Requires feature level
-    /// 3.
+    /// Like `Begin`, but followers can serve it too. Not supported for group 0. Requires feature
+    /// level 3.
     BeginWithOptions(ExportOptions),
-    /// Discards the change log up to this log index. Requires feature level 3.
+    /// Discards the change log (the keys that each Raft entry changed, kept for incremental
+    /// backups) up to this log index. Requires feature level 3.
     TrimChangeLog(u64),
 }
 
-/// Options for exporting one of metadata groups 1..n.
+/// Options for exporting a metadata group other than group 0.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ExportOptions {
     /// The export must include at least this log index.
@@ -107,8 +109,8 @@ pub struct ExportStarted {
     pub export_id: u64,
     /// The last log index applied to the exported state.
     pub applied: u64,
-    /// Number of the last fence (a group 0 change that every group commits) in the exported state.
-    /// For group 0 itself, this is the last fence that it issued.
+    /// Sequence number of the last fence in the exported state. A fence is a change that group 0
+    /// forwards to every other group. For group 0 itself, this is the last fence that it issued.
     pub last_fence: u64,
 }
 

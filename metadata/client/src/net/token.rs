@@ -1,9 +1,9 @@
 //! Join tokens, which authenticate a machine that does not have the cluster key yet.
 //!
 //! A token is derived from the cluster key and the token id, so replicas can recompute the token
-//! and need not store it. The machine sends the id in its hello, and both ends prove possession of
-//! the token with the same handshake that members use for the cluster key. The replica then checks
-//! that the token is still valid.
+//! and need not store it. The machine sends the id in its hello (the first handshake message), and
+//! both ends prove possession of the token with the same handshake that members use for the cluster
+//! key. The replica then checks that the token is still valid.
 
 use std::fmt;
 use std::str::FromStr;
@@ -64,7 +64,7 @@ impl JoinToken {
         ClusterKey::from_bytes(blake3::derive_key(KEY_CONTEXT, &self.secret.to_le_bytes()))
     }
 
-    /// Returns the hello that the token's holder sends.
+    /// Returns the handshake message that the joining machine sends.
     pub fn hello(&self) -> Vec<u8> {
         [&JOIN_HELLO_PREFIX[..], &self.id.to_le_bytes()].concat()
     }

@@ -39,9 +39,9 @@ pub(super) fn transfer_timeout(message_bytes: usize) -> Duration {
     (BASE_TIMEOUT + Duration::from_secs_f64(message_bytes as f64 / BYTES_PER_SECOND_MIN)).scaled()
 }
 
-/// Maximum bytes of entries per request to one peer, shared by all groups. A request's latency
-/// includes its wait behind requests of other groups, so the limit also shrinks when many groups
-/// lag at once.
+/// Maximum bytes of entries per request to one peer, shared by all groups. It adapts to request
+/// latency. That latency includes the wait behind other groups' requests, so the limit also shrinks
+/// when many groups have a backlog at the same time.
 pub(super) struct SizeLimit(AtomicUsize);
 
 impl Default for SizeLimit {
@@ -137,8 +137,8 @@ impl InFlightAppend {
         }
     }
 
-    /// Whether this request carries the first entries of `rpc`. A leader never overwrites its own
-    /// log entries, so comparing log ids is enough.
+    /// Whether this request's entries are a prefix of the entries in `rpc`. A leader never
+    /// overwrites its own log entries, so comparing log ids is enough.
     fn is_prefix_of(&self, rpc: &AppendEntriesRequest<TypeConfig>) -> bool {
         (self.vote, self.prev_log_id) == (rpc.vote, rpc.prev_log_id)
             && self.last_log_id <= last_log_id(rpc)
@@ -177,7 +177,7 @@ async fn send_append(
 }
 
 /// Sends heartbeats while entries are in flight, because openraft sends none during that time.
-/// Returns when the connection closes, which happens if heartbeats get no response.
+/// Returns when the connection closes, which it does after several heartbeats get no response.
 async fn send_heartbeats_until_closed(
     control_connection: &Connection,
     group: u16,
@@ -203,9 +203,9 @@ async fn send_heartbeats_until_closed(
 }
 
 impl Client {
-    /// Sends a prefix of the entries in `rpc`, which must have at least one. If such a prefix is
-    /// already in flight, waits for its response instead. openraft drops this future after
-    /// `timeout`.
+    /// Sends as many of the entries in `rpc` as the size limit allows; `rpc` must have at least
+    /// one. If a request with the first of these entries is already in flight, waits for its
+    /// response instead. openraft drops this future after `timeout`.
     pub(super) async fn replicate(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,

@@ -46,8 +46,8 @@ const INSTALL_TIMEOUT: Duration = Duration::from_secs(3600);
 const PAUSE_MAX: Duration = Duration::from_millis(200);
 /// Target size of the entries in one message. The last entry may exceed it.
 const MESSAGE_TARGET_BYTES: usize = 2 << 20;
-/// Number of messages after which the sender waits for the replica to apply them. The wait bounds
-/// memory use, since openraft keeps unapplied entries in memory.
+/// After every this many messages, the sender waits until the replica has applied their entries.
+/// The wait bounds the replica's memory use, since openraft keeps unapplied entries in memory.
 const UNAPPLIED_MESSAGES_MAX: usize = 8;
 /// The transfer fails if the replica applies nothing for this long.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -69,8 +69,8 @@ enum TransferError {
 
 impl Client {
     /// Brings the peer up to the snapshot's last entry, and returns the vote of the leader that the
-    /// peer follows. If the transfer fails or is cancelled, `unfinished_copy` holds the table copy
-    /// that was in progress.
+    /// peer follows. If the transfer fails or is cancelled, `unfinished_copy` holds the state of
+    /// the table transfer that was in progress, so that it can be resumed.
     pub(super) async fn catch_up_peer(
         &self,
         vote: Vote,
@@ -138,8 +138,9 @@ impl Client {
         Ok(())
     }
 
-    /// Waits for a transfer permit. Sends heartbeats meanwhile, because openraft sends none during
-    /// a transfer and the peer would otherwise start an election.
+    /// Waits for a permit, which limits the number of concurrent transfers. Sends heartbeats
+    /// meanwhile, because openraft sends none during a transfer and the peer would otherwise start
+    /// an election.
     async fn acquire_permit(
         &self,
         link: &Link,
@@ -166,7 +167,7 @@ impl Client {
         last_log_id: Option<LogId>,
     ) -> Result<bool, TransferError> {
         // Start from the peer's applied index. Applied entries are committed and so match this
-        // replica's log, but later ones may not.
+        // replica's log, but the peer's later entries may not.
         let (Some(last_log_id), Some(peer_applied_index)) =
             (last_log_id, self.peer_applied_index(connection).await?)
         else {
@@ -348,7 +349,7 @@ impl Client {
         }
     }
 
-    /// Sends the rest of a copy, and has the peer install it.
+    /// Sends the remaining chunks of a table copy, and waits until the peer has installed it.
     async fn send_tables(
         &self,
         connection: &Connection,

@@ -78,11 +78,12 @@ enum FollowerStatus {
     NotFollowing,
 }
 
-/// The groups that need openraft's own heartbeat, each with a flag for whether the member still
-/// follows the leader.
+/// The response to a combined heartbeat: the groups for which the responder needs a real
+/// `AppendEntries`. Each flag is `true` if the responder follows the sender but is behind, and
+/// `false` if it does not follow the sender.
 pub(crate) type FallbackGroups = Vec<(u16, bool)>;
 
-/// Links by replica id.
+/// Peers' replica ids, each with the link to that peer.
 type PeerLinkList = Vec<(u64, Arc<Link>)>;
 
 /// The liveness state of each group in this process.
@@ -96,7 +97,8 @@ pub(crate) struct GroupLiveness {
     /// The index of the last entry that was applied.
     applied_index: watch::Receiver<u64>,
     heartbeat_interval: Duration,
-    /// How long the leader's lease lasts after each heartbeat.
+    /// How long after each heartbeat a follower refuses to campaign or to vote for another
+    /// candidate.
     lease_duration: Duration,
     /// Delay between the expiry of the lease and an election. It is random, so that the replicas do
     /// not all campaign at once.
@@ -164,7 +166,7 @@ impl GroupLiveness {
             .map(|heartbeat_at| heartbeat_at.elapsed())
     }
 
-    /// Whether a follower should campaign after this much silence.
+    /// Whether a follower should campaign if it has not heard from its leader for this long.
     pub(crate) fn is_election_due(&self, leader_silence: Duration) -> bool {
         leader_silence > self.lease_duration + self.election_delay
     }
@@ -175,8 +177,8 @@ impl GroupLiveness {
         self.raft.runtime_config().tick(true);
     }
 
-    /// While the leader's lease is valid, returns a response that rejects a candidate. Otherwise
-    /// returns `None`.
+    /// If this follower has heard from its leader within `lease_duration`, returns a response that
+    /// denies a candidate's vote request. Otherwise returns `None`.
     pub(crate) fn lease_rejection(&self) -> Option<VoteResponse<u64>> {
         self.leader_silence()
             .filter(|leader_silence| *leader_silence <= self.lease_duration)?;
@@ -210,7 +212,8 @@ impl GroupLiveness {
         ))
     }
 
-    /// Whether `leader_vote` is a committed vote that equals this replica's persisted vote.
+    /// Whether `leader_vote` belongs to an elected leader (openraft calls such a vote committed),
+    /// and equals this replica's persisted vote.
     pub(crate) fn follows(&self, leader_vote: Vote) -> bool {
         leader_vote.committed && *self.network.vote.lock() == Some(leader_vote)
     }
@@ -230,8 +233,8 @@ impl GroupLiveness {
         }
     }
 
-    /// Returns why the group cannot continue in this process, if it has failed: its core has
-    /// stopped, or one of its tasks has failed.
+    /// Returns the reason if the group has failed in this process: openraft's core task has
+    /// stopped, or another of the group's tasks has failed.
     pub(crate) fn failure(&self) -> Option<String> {
         let task_failure = self
             .network
@@ -250,15 +253,15 @@ impl GroupLiveness {
         task_failure.map(str::to_owned).or_else(core_error)
     }
 
-    /// Whether openraft is making no progress, because its log write is stuck or it has failed. A
-    /// stalled openraft still reports itself as leader.
+    /// Whether openraft is making no progress, because a log write is stuck or the group has
+    /// failed. openraft still reports this replica as the leader in that state.
     fn is_stalled(&self) -> bool {
         self.network.log.stall_duration() > self.heartbeat_interval || self.failure().is_some()
     }
 
     /// Returns the heartbeat and its recipients, if this replica is the leader and all connected
-    /// members support combined heartbeats. Also enables openraft's own heartbeats and ticks when
-    /// they are needed.
+    /// members support combined heartbeats. As a side effect, turns openraft's own heartbeats and
+    /// timer ticks off while the group is quiet, and on otherwise.
     fn next_heartbeat(&self) -> Option<(GroupHeartbeat, PeerLinkList)> {
         if self.failure().is_some() {
             // openraft's core may still be running although a task has failed. Disable its ticks,
@@ -455,8 +458,8 @@ fn decode_fallback_groups(response: &Frame) -> Option<BTreeMap<u16, bool>> {
     Some(groups.into_iter().collect())
 }
 
-/// Sends heartbeats for the lifetime of the process. Each peer has its own task, so an unresponsive
-/// one delays no others.
+/// Sends combined heartbeats for the lifetime of the process. Each peer is served by its own task,
+/// so that an unresponsive peer does not delay the others.
 pub(crate) async fn send_heartbeats(links: Arc<PeerLinks>, timing: RaftTiming) {
     if Level::process_max() < GROUP_HEARTBEATS_LEVEL {
         return std::future::pending().await;

@@ -1,5 +1,6 @@
-//! Tracks the table copies that this process sends to other replicas, across all groups. Limits
-//! their concurrency, and keeps interrupted copies so that they can be resumed.
+//! Tracks the table copies (snapshot transfers) that this process sends to other replicas, across
+//! all groups. Limits their concurrency, and keeps the state of interrupted ones so that they can
+//! be resumed.
 
 use crate::raft::RESUME_TIMEOUT;
 use crate::raft_types::{SnapshotMeta, SnapshotStream, Vote};
@@ -13,7 +14,8 @@ use tokio::sync::Semaphore;
 
 /// Maximum number of concurrent catch-up transfers.
 const CONCURRENT_TRANSFERS_MAX: usize = 4;
-/// Maximum number of interrupted copies kept. Each holds a table view and a blocked thread.
+/// Maximum number of interrupted copies kept. Each holds a point-in-time view of the tables, and a
+/// thread that is blocked until the next chunk is consumed.
 const INTERRUPTED_COPIES_MAX: usize = 8;
 
 /// An outgoing copy of a group's tables.
@@ -47,10 +49,10 @@ impl TableCopy {
     }
 }
 
-/// Interrupted copies and their suspension times, by group and peer.
+/// Interrupted copies, each with the time of its interruption, keyed by group id and peer id.
 type InterruptedCopies = BTreeMap<(u16, u64), (Instant, TableCopy)>;
 
-/// The transfers of this process.
+/// The outgoing catch-up transfers of all groups in this process.
 pub(super) struct Transfers {
     pub(super) permits: Semaphore,
     /// `None` after `close`.
@@ -91,7 +93,8 @@ impl Transfers {
         });
     }
 
-    /// Takes the interrupted copy for a peer, if it was started under the same vote.
+    /// Removes the peer's interrupted copy, and returns it if it was started in the same leadership
+    /// term (under the same `vote`).
     pub(super) fn take_interrupted(
         &self,
         group: u16,

@@ -25,11 +25,11 @@ use std::time::{Duration, Instant};
 use tenfour_metadata_client::net::Kind;
 use tenfour_types::Scaled;
 
-/// Length of the period after startup during which a replica defers to peers with more recent logs,
-/// as a number of election timeouts.
+/// For this many election timeouts after startup, a replica denies its vote to any candidate whose
+/// log is older than that of a voter that it has polled.
 const DEFERRAL_PERIOD_ELECTION_TIMEOUTS: u32 = 10;
 
-/// What this replica knows about its peers' logs in one group.
+/// Denies votes to candidates whose logs are known to be out of date. One per group.
 #[derive(Default)]
 pub(in crate::raft) struct VoteGuard(Mutex<PeerLogs>);
 
@@ -67,9 +67,9 @@ impl VoteGuard {
     }
 }
 
-/// Polls the other voters for their last log ids, from startup until the group has a leader or the
-/// deferral period ends. Then waits forever, since a task that exits counts as a failure of the
-/// group.
+/// Polls the other voters for their last log ids, from startup until the group has a leader or
+/// `DEFERRAL_PERIOD_ELECTION_TIMEOUTS` election timeouts have passed. Then waits forever, since a
+/// task that exits counts as a failure of the group.
 pub(in crate::raft) async fn poll_peer_logs(
     raft: Raft,
     network: Arc<GroupNetwork>,

@@ -19,14 +19,14 @@ use tenfour_types::{CommandId, ConfigVersion, LeaseId, Scaled};
 use tokio::task::JoinSet;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Rows per command. Client commands wait while a replica applies a backfill command.
+/// Rows per backfill command. Kept small, because client commands wait while a replica applies one.
 const BATCH_ROWS: u32 = 512;
 
 /// One kind of backfill.
 #[derive(Clone, Copy)]
 struct Backfill {
     is_done: fn(&dyn Table) -> Result<bool, TableError>,
-    /// Builds the command that processes the next batch of rows.
+    /// Builds the command that processes the next batch, given the maximum number of rows.
     make_command: fn(u32) -> IndexCommand,
 }
 

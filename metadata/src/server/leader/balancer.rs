@@ -1,13 +1,15 @@
 //! The balancer, run by the leader of the cluster configuration group (group 0). It moves placement
-//! group slots to their desired disks, a few at a time.
+//! group slots (each holds one shard of every stripe in its placement group) to their desired
+//! disks, a few at a time.
 //!
 //! `tenfour_placement::next_moves` chooses the moves. The balancer has no persistent state: a new
-//! leader continues from the map. Each step carries the map epoch that it was planned for. This
-//! keeps a slot from being moved twice, by two leaders or after a concurrent map change.
+//! leader continues from the map. Each step (one `MoveSlots` command) carries the map epoch that it
+//! was planned for. This keeps a slot from being moved twice, by two leaders or after a concurrent
+//! map change.
 //!
 //! Before each step, the balancer waits until all metadata groups have committed the last map
-//! change. It also waits until at most half of the allowed slot moves are still in progress. This
-//! second condition does not apply to a move whose destination disk has few incoming moves.
+//! change. While more than half of the allowed slot moves are in progress, it starts only moves
+//! whose destination disk has few incoming moves.
 
 use crate::server::ReplicaCore;
 use crate::server::repair_rate::RepairRate;
@@ -21,8 +23,8 @@ use tenfour_placement::{ClusterMap, extra_moves, next_moves};
 use tenfour_types::{Level, Scaled};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Upper limit on the configured number of concurrent slot moves, so that one step fits in a log
-/// entry.
+/// Upper limit on the configured number of concurrent slot moves, so that one `MoveSlots` command
+/// fits in a Raft log entry.
 const SLOT_MOVES_PER_STEP_MAX: usize = 32 << 10;
 
 pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
@@ -50,7 +52,7 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
             continue;
         };
         let current_state = Some((view.map.epoch, view.rebalance_rate));
-        // An older replica would not support the command, and its map would diverge.
+        // At feature level 1, a replica may not support `MoveSlots`, and its map would diverge.
         let is_feature_level_too_low = view.overview.level == Level::FIRST;
         if last_state_without_moves == current_state
             || is_feature_level_too_low

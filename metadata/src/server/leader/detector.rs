@@ -10,15 +10,16 @@
 //!
 //! A silent node becomes *suspect* (for display only), then *down* (it gets no requests, but keeps
 //! its shards), then *out* (its shards are rebuilt elsewhere). A node is marked out only if every
-//! placement group still has ten shards in service without it. With fewer shards, nothing can be
-//! rebuilt, and reassigning the node's slots would only make its shards harder to find. Only an
-//! operator can bring back a node that is out.
+//! placement group still has ten shards in service without it, the number needed to decode a 10+4
+//! stripe. With fewer shards, nothing can be rebuilt, and assigning the node's shards to other
+//! disks would only make the existing ones harder to find. Only an operator can bring back a node
+//! that is out.
 //!
-//! Opening large disks can take a long time. Meanwhile, the node's heartbeats report that none of
-//! its disks is open yet. Such a node is marked down but never out, because it monitors its own
-//! disks and reports an unresponsive one as poisoned. Nodes that run an older release do not
-//! monitor their disks. If such a node is still opening them after six times the normal out
-//! timeout, it is marked out.
+//! Opening large disks at startup can take a long time. Meanwhile, the node sends heartbeats but is
+//! not serving, so it is marked down. If the node reports the status of each disk, it is never
+//! marked out while its heartbeats continue, because it reports a hung disk as poisoned itself. A
+//! node of an older release does not do that, and is marked out if it is still opening its disks
+//! after six times the normal out timeout.
 //!
 //! A silent gateway's lease must be ended, because the lease delays garbage collection of
 //! everything deleted since the gateway's last heartbeat. Ending it is safe even if the gateway was
@@ -137,7 +138,7 @@ fn plan_node_and_disk_changes(
     // This check scans every placement group, so evaluate it lazily and at most once.
     let enough_shards_in_service =
         LazyCell::new(|| enough_shards_remain(map, observations.heartbeats));
-    // The nodes and the heartbeats are both sorted by node id.
+    // `map.nodes` and the heartbeats are both sorted by node id, so they can be joined in one pass.
     let mut heartbeats = observations.heartbeats.iter().peekable();
     for (&node, node_info) in &map.nodes {
         while heartbeats
@@ -231,14 +232,14 @@ fn plan_lease_expiries(
         .collect()
 }
 
-/// Returns whether every placement group has ten shards in service, not counting down nodes or
-/// disks that are reported unhealthy. Every stripe then lacks at most four shards, however many
-/// data shards it has. All 14 slots are checked even if new stripes use fewer, since older stripes
-/// may use them all.
+/// Returns whether every placement group has at least ten shards in service, not counting down
+/// nodes or disks that are reported unhealthy. Every stripe then lacks at most four shards, which
+/// its parity can rebuild however many data shards it has. All 14 shard positions (slots) of a
+/// placement group are checked even if new stripes use fewer, since older stripes may use them all.
 fn enough_shards_remain(map: &ClusterMap, heartbeats: &BTreeMap<NodeId, LastHeartbeat>) -> bool {
     let serving_disks = serving_disks(map, heartbeats);
-    // Shards written since a slot moved are only on its new disk; older shards may be on any of its
-    // source disks.
+    // A slot that is being moved counts only if all its disks are serving: shards written since the
+    // move started are only on the new disk, and older shards may be on any of the source disks.
     let is_available = |slot: &&Slot| {
         iter::once(&slot.disk)
             .chain(&slot.sources)
@@ -252,8 +253,8 @@ fn enough_shards_remain(map: &ClusterMap, heartbeats: &BTreeMap<NodeId, LastHear
         .all(|placement_group| available_shard_count(placement_group) >= DATA_SHARDS)
 }
 
-/// Returns the disks that can serve reads. The set is built once, rather than checked per slot,
-/// since there are a hundred times as many slots as disks.
+/// Returns the disks that can serve reads. Building this set once is cheaper than evaluating a disk
+/// for each placement group slot, since there are a hundred times as many slots as disks.
 ///
 /// A node that has not sent this leader a heartbeat yet is assumed to have failed together with the
 /// previous leader, even if the map still shows it as up.

@@ -1,6 +1,6 @@
 //! The fence driver. A fence is a numbered notification of a change in the cluster configuration
-//! group (group 0), such as a new map epoch or configuration version. The driver commits fences to
-//! the other metadata groups, in order, and reports their completion to group 0.
+//! group (group 0), such as a new map epoch or configuration version. The driver commits each fence
+//! to the other metadata groups, in order, and then records in group 0 how far each group has got.
 //!
 //! Every replica runs one driver task for each of those groups. The tasks are idle unless the
 //! replica leads group 0. Fences are idempotent, so an old and a new leader may both send the same

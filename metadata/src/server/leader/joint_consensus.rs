@@ -2,9 +2,9 @@
 //!
 //! A membership change has two steps. The first enters joint consensus, in which a group needs a
 //! majority of both the old and the new voters. The second leaves joint consensus. Normally the
-//! requester takes the second step as soon as the first is committed. If the requester or the
-//! leader fails in between, the group would keep depending on removed replicas. The group's leader
-//! then takes the second step itself.
+//! task that started the change takes the second step as soon as the first is committed. If that
+//! task or the leader fails in between, the group would keep depending on removed replicas. This
+//! module then makes the group's leader take the second step.
 
 use crate::raft::Group;
 use crate::raft_types::LogId;
@@ -15,7 +15,8 @@ use std::time::{Duration, Instant};
 use tenfour_types::{MetaGroupId, Scaled};
 use tokio::sync::Mutex;
 
-/// Time allowed for the requester to take the second step, or to retry with the next leader.
+/// Time allowed for whoever started a membership change to take its second step, if necessary by
+/// retrying with the next leader.
 const SECOND_STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// For each group in joint consensus, the log id of the joint configuration and when it was first
@@ -62,9 +63,9 @@ async fn complete_membership_change(core: Arc<ReplicaCore>, group: MetaGroupId) 
     group.raft.change_membership(voters, false).await.is_ok()
 }
 
-/// Returns the log id and new voters of a committed joint configuration. Returns `None` unless this
-/// replica is the leader and has a majority of both voter sets. Without such a majority, the
-/// operator may still choose to roll the change back.
+/// If the group is in a committed joint configuration, returns its log id and the new voters.
+/// Returns `None` unless this replica is the leader and a majority of both voter sets has recently
+/// acknowledged it. Without such a majority, the operator may still choose to roll the change back.
 fn committed_joint_config(group: &Group) -> Option<(LogId, BTreeSet<u64>)> {
     if !group.has_quorum() {
         return None;

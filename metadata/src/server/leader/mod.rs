@@ -1,5 +1,6 @@
-//! Background tasks of group leaders: failure detection, slot balancing, fence propagation,
-//! backfills, cluster time, and completion of interrupted membership changes.
+//! Background tasks of group leaders: failure detection, balancing of shards across disks,
+//! forwarding of group 0's changes (fences) to the other groups, backfills, cluster time, and
+//! completion of interrupted membership changes.
 
 pub(super) mod backfill;
 pub(super) mod balancer;

@@ -1,22 +1,23 @@
-//! Cluster time, which object lock and lifecycle rules use. The leader of group 0 commits it about
-//! twice a minute, and fences (changes that every metadata group commits) propagate it to the other
-//! groups. Cluster time is maintained only while a bucket needs it or an encryption key is
-//! scheduled for deletion. A gateway can request an extra commit (`ClusterQuery::RefreshTime`), for
-//! example when a retention period has just ended or a lifecycle rule has just become due.
+//! Cluster time: a clock that is committed through Raft, and that object lock and lifecycle rules
+//! use. The leader of group 0 commits it about twice a minute, and fences (changes that every
+//! metadata group commits) propagate it to the other groups. Cluster time is maintained only while
+//! a bucket needs it or an encryption key is scheduled for deletion. A gateway can request an extra
+//! commit (`ClusterQuery::RefreshTime`), for example when a retention period has just ended or a
+//! lifecycle rule has just become due.
 //!
-//! Nodes report their clocks in heartbeats. Cluster time is the time that a majority of all nodes
-//! have reached. No single machine can therefore advance it, and it stops while at least half of
-//! the nodes send no heartbeats. It never decreases.
+//! Storage nodes report their clocks in heartbeats. Cluster time is the latest time that the clocks
+//! of a majority of all nodes have reached. No single machine can therefore advance it, and it
+//! stops while at least half of the nodes send no heartbeats. It never decreases.
 //!
-//! Once a replica has seen cluster time advance, the replica limits the rate of cluster time to
-//! [`SPEEDUP_MAX`] times that of the replica's monotonic clock, whatever the nodes report. So if a
-//! faulty time server makes all clocks jump ahead, cluster time gets ahead of real time by no more
-//! than the duration of the fault.
+//! Once a replica has seen cluster time advance, it lets cluster time run at most [`SPEEDUP_MAX`]
+//! times as fast as its own monotonic clock, whatever the nodes report. So if a faulty time server
+//! makes all clocks jump ahead, cluster time gets ahead of real time by no more than the duration
+//! of the fault.
 //!
 //! **Remaining risk.** A leader that has not seen cluster time advance since its process started
 //! cannot know how long the cluster was down, and trusts the nodes. If all replicas restart while
 //! most nodes' clocks are ahead, cluster time jumps ahead and stays there until real time catches
-//! up. Retention periods that end before that time then expire early, and lifecycle rules
+//! up. Retention periods that end before the wrong time then expire early, and lifecycle rules
 //! overestimate the age of objects.
 //!
 //! Unset clocks are harmless: a node whose clock is before 2025 is treated as if it sent no
@@ -37,8 +38,8 @@ use tokio::time::sleep_until;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const COMMIT_INTERVAL: Duration = Duration::from_secs(30);
-/// Minimum interval between commits that gateways request, since each one costs a fence in every
-/// metadata group.
+/// Minimum interval between the time commits that gateways request, since each one causes a Raft
+/// commit in every metadata group.
 const REQUESTED_COMMIT_INTERVAL_MIN: Duration = Duration::from_millis(250);
 /// Maximum rate of cluster time relative to the replica's own clock. The rate is above 1 so that
 /// cluster time can catch up after the nodes' clocks were behind.
@@ -47,7 +48,8 @@ const SPEEDUP_MAX: u32 = 2;
 const CLOCK_VALID_FROM_MS: u64 = 1_735_689_600_000;
 /// A warning is logged if node clocks are ahead of cluster time by more than this.
 const SKEW_WARNING_THRESHOLD: Duration = Duration::from_secs(3600);
-/// The name prefix of encryption keys among the identity documents.
+/// Encryption keys are stored in `Config::identities`, as JSON documents whose names have this
+/// prefix.
 const ENCRYPTION_KEY_PREFIX: &str = "key/";
 const SCHEDULED_KEY_DELETION_FIELD: &str = "\"delete_at_s\"";
 
@@ -136,8 +138,9 @@ fn is_time_needed(config: &Config) -> bool {
         || key_documents.any(|(_, text)| text.contains(SCHEDULED_KEY_DELETION_FIELD))
 }
 
-/// Returns the time that the clocks of a majority of nodes have reached. Nodes without a recent
-/// heartbeat count towards the total, but never towards the majority.
+/// Returns the latest time that the clocks of a majority of nodes have reached, in Unix
+/// milliseconds. A node without a heartbeat within `max_age` counts as not having reached any time.
+/// Nodes that are marked out are ignored.
 fn majority_time(
     map: &ClusterMap,
     heartbeats: &BTreeMap<NodeId, LastHeartbeat>,
@@ -172,15 +175,16 @@ fn majority_time(
 /// Tracks how cluster time has advanced since this replica started.
 #[derive(Default)]
 struct TimeTracker {
-    /// The latest cluster time, and when this replica learned of it.
+    /// The latest cluster time in Unix milliseconds, and the local time at which this replica
+    /// learned of it.
     latest_time: Option<(u64, Instant)>,
-    /// Whether this replica has seen cluster time advance in real time. Replaying a log or snapshot
-    /// does not count.
+    /// Whether this replica has seen cluster time advance at a plausible rate, which enables the
+    /// rate limit. The jumps caused by replaying a log or installing a snapshot do not count.
     has_seen_live_advance: bool,
 }
 
 impl TimeTracker {
-    /// Records the committed cluster time.
+    /// Records the cluster time that is currently in this replica's state.
     fn observe(&mut self, time_ms: u64, now: Instant) {
         match self.latest_time {
             Some((latest_ms, _)) if time_ms <= latest_ms => {}
@@ -210,8 +214,8 @@ impl TimeTracker {
         self.latest_time.is_none_or(is_old)
     }
 
-    /// Returns the next time to commit, given the nodes' majority time, or `None` if it would not
-    /// advance.
+    /// Returns the next time to commit: the nodes' majority time, capped by the rate limit. Returns
+    /// `None` if that would not advance cluster time.
     fn next_commit_time(&self, majority_ms: u64, now: Instant) -> Option<u64> {
         let (latest_ms, observed_at) = self.latest_time?;
         let max_ms = if self.has_seen_live_advance {

@@ -2,15 +2,15 @@
 //!
 //! **Rejoining safely.** A replica that leaves a group keeps only its vote. If it returned as a
 //! voter with an empty log, it could help elect a leader that lacks entries which the replica had
-//! acknowledged. When it leaves, the replica therefore records the index of a membership entry that
-//! excludes it. It takes no part in elections until its log has a later entry that makes it a
+//! acknowledged. When it leaves, the replica therefore records the log index of a membership entry
+//! that excludes it. It takes no part in elections until its log has a later entry that makes it a
 //! member again (`Group::may_vote`).
 //!
 //! **When a group may be removed.** The replica first stops accepting the group's messages from
-//! peers, and then asks the leader for the members. It removes the group only if the replica itself
-//! is not listed. Every entry that the replica has acknowledged was sent before that query. If a
-//! leader still relies on those acknowledgements, its response therefore lists the replica. No data
-//! that a leader relies on is ever removed.
+//! peers, so that it acknowledges no further entries. It then asks the leader for the members, and
+//! removes the group only if it is not among them. All of its acknowledgements precede that query,
+//! so a leader that still relies on them lists the replica as a member. No data that a leader
+//! relies on is ever removed.
 
 use crate::raft::Group;
 use crate::server::ReplicaCore;
@@ -23,9 +23,9 @@ use tenfour_types::{LogLimiter, MetaGroupId, Scaled};
 use tokio::task::JoinSet;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Interval between checks for groups that have moved away. It is short, because this replica would
-/// start an election in a removed group that kept running. The higher vote from that election would
-/// disrupt the group if it later moved back.
+/// Interval between checks for groups that have moved away. It is short, because a group that keeps
+/// running here after this replica was removed from it hears no leader, and starts elections. Their
+/// higher terms would disrupt the group if it later moved back.
 const MEMBERSHIP_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for a membership query to a group's leader.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -129,8 +129,9 @@ async fn remove_departed_groups(core: &Arc<ReplicaCore>, factory: &Arc<GroupFact
     }
 }
 
-/// Starts an empty group whose leader has contacted this replica. Skips a group that a split
-/// creates on this replica, because that group starts from the local copy of its parent.
+/// Starts a group with empty tables and log, after its leader has contacted this replica. Does
+/// nothing if a split will create the group on this replica, because it then starts from the local
+/// copy of its parent.
 async fn start_group(
     core: &ReplicaCore,
     factory: &GroupFactory,
@@ -149,8 +150,9 @@ async fn start_group(
     Ok(())
 }
 
-/// Unregisters the group if its leader confirms that this replica is not a member. Returns the log
-/// index of the membership entry that excludes this replica.
+/// Unregisters the group if its leader confirms that this replica is not a member, and then returns
+/// the log index of the membership entry that excludes this replica. The leader is asked twice;
+/// only the second query, sent while the group is paused, makes the removal safe.
 async fn leave_if_not_member(
     core: &ReplicaCore,
     metadata: &Metadata,
@@ -182,7 +184,9 @@ async fn membership_index_if_removed(
         .map(|members| members.membership_index))
 }
 
-/// Stops a departed group and deletes its data.
+/// Stops a group that has moved away, and deletes its data. `departed_group` holds the running
+/// group and the log index of the membership entry that excludes this replica. It is `None` when
+/// resuming a removal after a restart.
 async fn remove_group(
     core: Arc<ReplicaCore>,
     factory: Arc<GroupFactory>,

@@ -1,10 +1,11 @@
 //! Moves groups between replicas and records their locations. Runs on the leader of group 0 (the
 //! cluster configuration group).
 //!
-//! The mover has no persistent state. Each step follows from the current membership as reported by
-//! the group's own leader, so a new leader of group 0 can resume after any failure. Late or
-//! duplicate requests have no effect. The mover's only in-memory state is its record of stalled
-//! moves ([`StalledMoves`]). It cancels a stalled move with the command that an operator would use.
+//! The mover has no persistent state of its own. It derives each step from the moved group's
+//! current membership, as reported by that group's leader, so a new leader of group 0 can resume
+//! after any failure. Late or duplicate requests have no effect. The mover's only in-memory state
+//! is its record of stalled moves ([`StalledMoves`]). It cancels a stalled move with `CancelMove`,
+//! as an operator would.
 
 use super::plan::{self, MoveStep};
 use super::stalled::StalledMoves;
@@ -73,7 +74,8 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
     }
 }
 
-/// Takes the next step of a move, and aborts the move if its steps have been rejected for too long.
+/// Takes the next step of a move. Cancels the move if its steps have been rejected continuously for
+/// ten minutes.
 async fn advance_move(
     core: &ReplicaCore,
     metadata: &Metadata,
@@ -124,8 +126,8 @@ async fn execute_step(
                 result = metadata.add_learner_to_group(group, to, address) => result?,
                 () = wait_until_move_ends(core, group_move) => return Ok(()),
             }
-            // The membership may have changed meanwhile, so read it again and make the voter change
-            // conditional on that version.
+            // The membership may have changed meanwhile, so read it again, and make the voter
+            // change conditional on the membership staying as read.
             let latest_members = metadata
                 .confirmed_members(group)
                 .await?
@@ -198,8 +200,8 @@ async fn wait_until_move_ends(core: &ReplicaCore, group_move: &GroupMove) {
     }
 }
 
-/// Records group locations that changed without a move, because an operator changed the members or
-/// a replica lost its store.
+/// Updates group 0's record of which replicas host each group. The record becomes stale if an
+/// operator changes a group's members, or a replica is replaced after losing its store.
 async fn sync_locations(
     core: &ReplicaCore,
     metadata: &Metadata,
@@ -236,7 +238,7 @@ async fn sync_locations(
     result
 }
 
-/// Starts moving a group to a less loaded replica, if there is one.
+/// Starts moving a group to a replica that hosts fewer groups, if there is a suitable one.
 async fn rebalance(
     core: &ReplicaCore,
     metadata: &Metadata,

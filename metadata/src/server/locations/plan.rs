@@ -12,7 +12,7 @@ pub(super) enum MoveStep {
     AddReplica,
     /// Remove the new replica, which is still a learner.
     RollBack,
-    /// End the move and record the group's current location.
+    /// End the move, and record the group's current voters as its location.
     Finish,
 }
 
@@ -33,9 +33,9 @@ pub(super) fn next_step(members: &Members, group_move: &GroupMove) -> MoveStep {
     }
 }
 
-/// Returns the next group to move, with its source and destination replicas. A move is planned only
-/// if the source hosts at least two more groups than the destination. Among the groups that can
-/// move, picks the one with the highest id.
+/// Returns the next group to move, with its source and destination replicas, both taken from
+/// `hosts`. A move is planned only if the source hosts at least two more groups than the
+/// destination. Among the groups that can move, picks the one with the highest id.
 pub(super) fn next_move(
     group_locations: &BTreeMap<MetaGroupId, Location>,
     hosts: &BTreeSet<u64>,

@@ -1,9 +1,10 @@
 //! Detection of stalled group moves.
 //!
 //! Copying a group may take hours, and only the two replicas involved know its progress. A long
-//! duration therefore does not show that a move has stalled, but repeated rejections do. On every
-//! request to add the new replica as a learner, the group's leader contacts that replica, and
-//! rejects the request at once if the replica does not respond.
+//! duration therefore does not show that a move has stalled, but repeated rejections do. The mover
+//! repeats its request to add the destination replica as a learner until the copy is complete. Each
+//! time, the group's leader contacts the destination, and rejects the request immediately if it
+//! does not respond.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -14,14 +15,14 @@ use tenfour_types::Scaled;
 /// A move is aborted once its steps have been rejected continuously for this long.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long automatic moves avoid the destination of an aborted move. The leader of group 0 may be
-/// able to reach that replica even though the moved group's leader cannot. Without this period, the
-/// leader of group 0 would immediately start the same move again.
+/// able to reach that replica even though the moved group's leader cannot; it would then start the
+/// same move again immediately.
 const DESTINATION_AVOIDANCE_PERIOD: Duration = Duration::from_secs(3600);
 
 /// Stalled moves seen by the leader of group 0 since its election.
 #[derive(Default)]
 pub(super) struct StalledMoves {
-    /// The move whose steps are being rejected, and the time of the first consecutive rejection.
+    /// The move whose steps are being rejected, and when the current run of rejections started.
     rejected_move: Option<(GroupMove, Instant)>,
     /// Destinations of aborted moves, with the time of the abort.
     aborted_destinations: BTreeMap<u64, Instant>,
@@ -124,7 +125,8 @@ mod tests {
     fn slow_copy_is_not_aborted_while_destination_responds() {
         let (mut stalled_moves, start) = (StalledMoves::default(), Instant::now());
         for minute in 0u32..3000 {
-            // The learner is catching up, and restarts occasionally.
+            // Steps time out while the learner is catching up, and are rejected while it restarts,
+            // but never for ten minutes in a row.
             let step_result = if minute % 9 == 0 {
                 Err(MetadataError::OutcomeUnknown)
             } else {

@@ -2,13 +2,13 @@
 //! then fetches in chunks, with bounded memory.
 //!
 //! A snapshot contains every write acknowledged before the request. The leader freezes its tables
-//! after a majority has confirmed its leadership. A follower freezes them once it has applied the
-//! index that the client obtained from the leader. Groups 1..n can also export only the changes
-//! since an earlier snapshot.
+//! after a majority has confirmed its leadership. A follower freezes its tables once it has applied
+//! the log index that the client obtained from the leader. Groups 1..n can also export only the
+//! changes since an earlier snapshot.
 //!
 //! A fence is a change in group 0 that every other metadata group also commits. The response
-//! includes the number of the group's last fence. The client compares these numbers to check that
-//! its snapshots of all groups are consistent.
+//! includes the number of the exported group's last fence. The client compares these numbers to
+//! check that its snapshots of all groups are consistent.
 //!
 //! An export ends when its connection closes, when the client ends it, or after a day without
 //! requests.
@@ -35,7 +35,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// Timeout for confirming leadership, or for catching up with the leader.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Active exports by id, each with the channel to its task.
+/// Active exports by id. Each channel forwards chunk requests to the task that serves the export.
 #[derive(Default)]
 pub(crate) struct Exports(Mutex<HashMap<u64, mpsc::Sender<Request>>>);
 
@@ -194,7 +194,8 @@ async fn stream_export(
     }
 }
 
-/// An entry in `Exports`. It is removed on drop, no matter how the export's task ends.
+/// Keeps an export listed in `Exports`. Dropping it removes the entry, however the export's task
+/// ends.
 struct ExportRegistration {
     core: Arc<ReplicaCore>,
     export_id: u64,

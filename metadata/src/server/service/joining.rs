@@ -1,5 +1,5 @@
-//! Serves machines that have a join token but not the cluster key. Such a connection permits one
-//! request, for the data needed to join.
+//! Serves machines that have a join token but not the cluster key. A connection authenticated by a
+//! join token may send one request, which fetches the data needed to join the cluster.
 //!
 //! The process that embeds this server supplies a `JoinHandler`, which validates the token and
 //! builds the response. This crate cannot do so itself, because it has neither the process's
@@ -25,7 +25,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct JoinRequest {
     pub token_id: u64,
     pub body: Vec<u8>,
-    /// The current cluster configuration, including the tokens.
+    /// The current cluster configuration, including the join tokens.
     pub config: Arc<Config>,
 }
 
@@ -114,7 +114,7 @@ async fn build_join_payload(
         &MetadataConfig::new(cluster, key, core.replica_addresses()),
         ConfigScope::Full,
     );
-    // Fetch the latest configuration, since the local view may not show yet that the token was
+    // Fetch the latest configuration, since this replica's copy may not yet show that the token was
     // revoked.
     let config = metadata.refresh_config().await?;
     let join_request = JoinRequest {

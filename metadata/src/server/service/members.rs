@@ -2,8 +2,9 @@
 //! caught up.
 //!
 //! Changes are made one at a time by the group's leader, which alone knows the current membership.
-//! A learner must be empty and have a new id: ids are never reused. A replica that lost its store
-//! rejoins as a new learner, and its old id is removed in the same change that makes it a voter.
+//! A learner must start with an empty store and a new id: ids are never reused. A replica that lost
+//! its store rejoins as a new learner. A single change then promotes its new id to voter and
+//! removes its old id.
 
 use crate::raft::{Group, RequestError};
 use crate::raft_types::{LogId, Replica};
@@ -20,7 +21,8 @@ use tenfour_metadata_client::net::{LinkError, Members, MembersRequest, Versioned
 use tenfour_types::{HostPort, MetaGroupId, Scaled};
 use tokio::sync::{Mutex, MutexGuard};
 
-/// How long a change waits for the previous one to commit before it is rejected.
+/// How long a membership change waits for the previous change to commit. If the wait times out, the
+/// new change is rejected.
 const PENDING_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 const PENDING_CHANGE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Timeout for a membership change. Clients keep retrying, so without a timeout their requests
@@ -47,8 +49,8 @@ fn membership_log_id(group: &Group) -> (u64, u64) {
     log_id.map_or((0, 0), |log_id| (log_id.leader_id.term, log_id.index))
 }
 
-/// Returns the current voter sets: normally one, but two during a change or after an interrupted
-/// one.
+/// Returns the current voter sets. There is normally one. There are two, old and new (Raft joint
+/// consensus), during a membership change or after an interrupted one.
 fn current_voter_sets(group: &Group) -> Vec<BTreeSet<u64>> {
     group
         .raft
@@ -60,10 +62,12 @@ fn current_voter_sets(group: &Group) -> Vec<BTreeSet<u64>> {
         .clone()
 }
 
-/// Returns the voters after a change. If an earlier change was interrupted, this change normally
-/// starts from that change's new voter set. A request that adds no voter and removes the joining
-/// replica starts from the old voter set instead. This rolls the interrupted change back, so the
-/// outgoing replica stays a voter.
+/// Returns the voters that result from adding `added_voter` and removing `removed_ids`.
+///
+/// If an interrupted change left two voter sets, the result is normally based on the new set. The
+/// exception is a request that adds no voter and removes a replica that the interrupted change was
+/// adding. That request is based on the old set, which rolls the interrupted change back: the
+/// replica that was being replaced stays a voter.
 fn voters_after_change(
     voter_sets: &[BTreeSet<u64>],
     added_voter: Option<u64>,
@@ -147,9 +151,9 @@ pub(in crate::server) async fn handle_confirm_members(peer_request: &Request) {
 async fn confirmed_members(group: &Group) -> Result<Option<Members>, ()> {
     let confirmation = async {
         group.raft.ensure_linearizable().await.map_err(drop)?;
-        // Ask the Raft core directly, since its metrics may lag behind the entries that it has
-        // sent. A stale result is dangerous: a replica that is reported as a non-member deletes its
-        // data.
+        // Query the Raft core directly, since openraft's metrics may not yet show entries that the
+        // core has already sent to followers. A stale result is dangerous: a replica that is
+        // reported as a non-member deletes its data.
         let effective_membership = group.raft.with_raft_state(|state| {
             let membership_state = &state.membership_state;
             let is_committed =
@@ -228,8 +232,8 @@ async fn apply_change(
     })
 }
 
-/// Checks that the replica at `address` has this id and may join the group. Returns its address and
-/// incarnation.
+/// Checks that the replica at `address` has the id `id` and may join the group. Returns its address
+/// and incarnation (the id of its store).
 async fn validate_new_member(
     core: &ReplicaCore,
     group: &Group,
@@ -339,7 +343,7 @@ async fn remove_learners(group: &Group, mut removed_ids: BTreeSet<u64>) -> Resul
     change_members(group, ChangeMembers::RemoveNodes(removed_ids)).await
 }
 
-/// A new replica, and the lost members that it replaces.
+/// A new replica, and the members that it replaces because their stores were lost.
 struct Replacement {
     replica: Replica,
     lost_ids: BTreeSet<u64>,
@@ -356,14 +360,15 @@ async fn apply_replacement(
         .member(id)
         .is_some_and(|member| member != replacement.replica)
     {
-        // Another replica claimed the same id first. The requester detects this itself.
+        // Another replica claimed the same id first. The replica that asked to rejoin detects this
+        // on its own.
         return Ok(());
     }
     let voter_sets = current_voter_sets(group);
     let is_voter = |lost_id: &u64| voter_sets.iter().any(|voters| voters.contains(lost_id));
-    // If the lost replica was only a learner, its replacement stays a learner. This applies only if
-    // groups may be hosted on a subset of the replicas. After a restore they may not, and all
-    // joining replicas must become voters.
+    // If the lost replica was only a learner, its replacement stays a learner, provided that groups
+    // may be hosted on a subset of the replicas. After a restore from backup, every group is hosted
+    // on all replicas, so every joining replica must become a voter.
     if !replacement.lost_ids.is_empty()
         && !replacement.lost_ids.iter().any(is_voter)
         && has_group_locations(core)
@@ -385,9 +390,10 @@ fn has_group_locations(core: &ReplicaCore) -> bool {
 /// snapshot transfer to the learner.
 ///
 /// openraft considers a learner caught up once it lags by only a few entries. In a new group, that
-/// is true even of an empty learner. Such a learner could become a voter before it runs the group
-/// or is allowed to vote. One more failure would then cost the group its majority. This function
-/// therefore also waits until the learner has the log entry that added it.
+/// is true even of an empty learner. Such a learner could be promoted before it has started its
+/// Raft instance for the group, or before it is allowed to vote. One more failure would then cost
+/// the group its majority. This function therefore also waits until the learner has the log entry
+/// that added it.
 async fn add_learner(group: &Group, id: u64, learner: Replica) -> Result<(), ChangeError> {
     let max_lag = group.raft.config().replication_lag_threshold;
     loop {
@@ -398,7 +404,7 @@ async fn add_learner(group: &Group, id: u64, learner: Replica) -> Result<(), Cha
             })
             .await?;
         }
-        // Ask the Raft core, because its metrics may not show the change yet.
+        // Query the Raft core, because openraft's metrics may not show the new learner yet.
         let added_log_id = group
             .raft
             .with_raft_state(|state| *state.membership_state.effective().log_id())
@@ -408,7 +414,8 @@ async fn add_learner(group: &Group, id: u64, learner: Replica) -> Result<(), Cha
                 return true;
             };
             let Some(matched_log_id) = replication_progress.get(&id) else {
-                // The learner may have been removed again.
+                // Either the metrics do not show the learner yet, or it has since been removed.
+                // Stop waiting only in the latter case.
                 return *metrics.membership_config.log_id() >= added_log_id;
             };
             let last_index = metrics.last_log_index.unwrap_or(0);
@@ -474,13 +481,13 @@ impl From<MemberError> for RequestError {
     }
 }
 
-/// Finds the lost member that the new replica `id` replaces. That is the member whose address the
-/// new replica now uses. Returns `None` if the group needs no change.
+/// Finds the member with a lost store that the new replica `id` replaces: the member whose address
+/// the new replica now uses. Returns `None` if the group needs no change.
 ///
-/// Several replicas may lose their stores together and choose the same new id. Group 0 admits only
-/// one of them. Groups 1..n accept the admitted replica, even if its old id is no longer among
-/// their members. Groups 1..n reject every replica that group 0 has not admitted, since a removed
-/// replica keeps trying to rejoin for as long as it runs.
+/// Several replicas may lose their stores at the same time and choose the same new id. Group 0
+/// admits only one of them. Groups 1..n accept the admitted replica, even if its old id is no
+/// longer among their members. They reject any replica that group 0 has not admitted, since a
+/// removed replica keeps trying to rejoin for as long as it runs.
 async fn find_replacement(
     core: &ReplicaCore,
     group: &Group,
@@ -547,8 +554,8 @@ async fn find_replacement(
     Ok(Some(Replacement { replica, lost_ids }))
 }
 
-/// Greets each member's address, and returns the members whose address is now used by replica `id`.
-/// Also tries the address that group 0 has recorded for `id`.
+/// Asks the process at each member's address to identify itself, and returns the members whose
+/// address is now used by replica `id`. Also tries the address that group 0 has recorded for `id`.
 async fn greet_members(
     core: &ReplicaCore,
     group: &Group,
@@ -589,8 +596,8 @@ async fn greet_and_validate(
             address: address.clone(),
         });
     }
-    // The replica may have fewer groups than the cluster, since it starts the groups created by
-    // splits on its own.
+    // The replica may have fewer groups than the cluster: after it joins, it starts any groups that
+    // splits have created.
     let known_group_count = core
         .cluster
         .local_view()
@@ -692,7 +699,7 @@ mod tests {
                 }
             };
             assert_eq!(wait_for_replacement().await.lost_ids, BTreeSet::from([2]));
-            // An operator removes the lost member first.
+            // The replacement is still accepted if an operator has already removed the lost member.
             change_voters(core, group, None, BTreeSet::from([2]))
                 .await
                 .unwrap();
@@ -720,7 +727,7 @@ mod tests {
         let core = &server_1.core;
         let (cluster, key) = (core.hello.cluster, core.identity.key.clone());
         let config = MetadataConfig::new(cluster, key, peers.values().copied().collect());
-        // The first client fetches its list of groups before the split.
+        // `metadata` caches its list of groups before the split, so it does not know the new group.
         let (metadata, other_client) = (
             Metadata::unconnected(&config),
             Metadata::unconnected(&config),

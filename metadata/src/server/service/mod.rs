@@ -52,10 +52,10 @@ const UNAUTHENTICATED_CONNECTIONS_MAX: usize = 256;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of request tasks per connection. Further requests fail as busy.
 const TASKS_PER_CONNECTION_MAX: usize = 1024;
-/// A watch request returns after this long even if nothing has changed.
+/// Long-poll timeout: a watch request gets a response after this long even if nothing has changed.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a command of group 0 (the cluster configuration group) waits for the other metadata
-/// groups to commit its change as a fence.
+/// How long a command for group 0 (the cluster configuration group) waits until every other
+/// metadata group has also committed the change. Such a change is called a fence.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Pause after a failed accept, such as when file descriptors run out.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
@@ -310,8 +310,8 @@ impl Connection {
         }
     }
 
-    /// Responds inline, without the per-connection task limit, because a peer that gets no response
-    /// considers this replica failed.
+    /// Responds to a peer's batched Raft heartbeats. Runs inline, exempt from the per-connection
+    /// task limit, because a peer that gets no response considers this replica failed.
     fn handle_group_heartbeats(&self, peer_id: u64, frame: &Frame) {
         match frame.decode::<Vec<GroupHeartbeat>>() {
             Some(heartbeats) => {
@@ -408,9 +408,9 @@ impl Connection {
                 )
             });
         } else {
-            // A leader without a quorum may have been replaced, so it must not accept the
-            // heartbeat. It does not know its successor either. Return an error, so that the node
-            // searches for the new leader before that leader marks it down.
+            // A leader without a quorum may have been replaced, so it must not acknowledge the
+            // heartbeat. It does not know its successor either. Return an error, so that the
+            // storage node finds the new leader before the new leader marks the node down.
             let error = RequestError::NotLeader(self.core.leader_of(0).filter(|_| !is_leader));
             self.outbox.enqueue(|out| error.write(out, id, 0));
         }
@@ -418,7 +418,8 @@ impl Connection {
     }
 }
 
-/// Commits a group 0 command, and responds once its fences are committed in all groups.
+/// Commits a group 0 command. If the other metadata groups must also commit the change (a fence),
+/// responds only once they all have.
 async fn handle_cluster_command(request: &Request) {
     let command = request
         .frame
@@ -474,7 +475,7 @@ async fn handle_cluster_command(request: &Request) {
     }
 }
 
-/// Restarts the heartbeat timer of a node that registers or that an operator brings back, so that
+/// Restarts the heartbeat timer of a node that registers or that an operator marks as up, so that
 /// the node is not marked down because of its earlier silence.
 fn reset_heartbeat_timer(core: &ReplicaCore, node: Option<NodeId>) {
     if let Some(node) = node
@@ -498,8 +499,8 @@ fn reset_heartbeat_timer(core: &ReplicaCore, node: Option<NodeId>) {
     }
 }
 
-/// Responds when the map or the configuration is newer than the client's, or after `WATCH_TIMEOUT`.
-/// The response is only a hint, since this replica may lag behind the leader.
+/// Responds when the cluster map or the configuration is newer than the client's, or after
+/// `WATCH_TIMEOUT`. The response is only a hint, since this replica may lag behind the leader.
 async fn handle_watch(request: &Request) {
     let Some((epoch, config_version)) = request.frame.decode::<(Epoch, ConfigVersion)>() else {
         return request.reject("failed to decode the watch request");

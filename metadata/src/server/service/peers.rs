@@ -36,8 +36,8 @@ struct IncomingSnapshot {
     last_activity_at: Instant,
 }
 
-/// Disk space used by one incoming snapshot. Counts toward the total of all snapshots until
-/// dropped.
+/// Disk space used by one incoming snapshot. It is included in `total_bytes`, the total of all
+/// incoming snapshots, until this reservation is dropped.
 struct SpaceReservation {
     bytes: u64,
     total_bytes: Arc<AtomicU64>,
@@ -300,7 +300,7 @@ mod tests {
     use tokio::time::{sleep, timeout};
 
     /// With openraft's timers alone, a follower would start an election after two seconds without a
-    /// message. The test waits for a follower to stay idle for four.
+    /// message. The test waits until openraft on a follower has seen no message for four seconds.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn idle_group_keeps_leader_without_openraft_heartbeats() {
         let dir = tempfile::tempdir().unwrap();
@@ -441,8 +441,8 @@ mod tests {
             .unwrap()
     }
 
-    /// Starts a snapshot of group 1 and sends its first chunk. Returns the chunk's response kind,
-    /// or `Err` if the transfer could not start.
+    /// Starts a snapshot transfer for group 1 and sends its first chunk. Returns the kind of the
+    /// response to the chunk, or `Err` if the transfer could not start.
     async fn send_first_chunk(connection: &Connection) -> Result<Kind, Kind> {
         let header = SnapshotBegin {
             vote: Vote::new(100, 2),

@@ -1,6 +1,6 @@
-//! Size limit for the configuration. It applies below cluster feature level 4, where all buckets
-//! and users are sent in a single message. If the configuration exceeded the maximum message size,
-//! even requests to remove buckets or users would fail.
+//! Size limit for the cluster configuration. It applies only below cluster feature level 4, because
+//! those levels send all buckets and users in a single message. If the configuration exceeded the
+//! maximum message size, even requests to remove buckets or users would fail.
 //!
 //! The leader checks the limit before it proposes a command, so the check need not be deterministic
 //! across replicas. The limit is below the maximum message size, to leave headroom for commands in
@@ -12,7 +12,7 @@ use tenfour_metadata_client::api::{ClusterCommand, Config, User};
 use tenfour_types::level::CONFIG_ENTRIES_LEVEL;
 use tenfour_types::limits::CONFIG_BYTES_MAX;
 
-/// Encoded size of a bucket's or user's numeric fields and string lengths.
+/// Allowance for the encoded numeric fields and string length prefixes of one bucket or user.
 const FIXED_FIELDS_BYTES: usize = 24;
 
 /// Returns whether `command` would make the configuration exceed the limit.
@@ -35,8 +35,9 @@ pub(in crate::server) fn would_exceed_limit(core: &ReplicaCore, command: &Cluste
         })
 }
 
-/// Returns whether the configuration stays within the limit after `command`. A command that adds
-/// nothing is always allowed, since it may be a retry, or may disable a user.
+/// Returns whether the configuration stays within the limit after `command`. A command that does
+/// not grow the configuration is always allowed, so that retries succeed and users can still be
+/// disabled.
 fn fits_within_limit(config: &Config, command: &ClusterCommand) -> bool {
     let mut added_bytes = 0;
     let (new_bucket, new_user) = match command {

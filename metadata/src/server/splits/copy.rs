@@ -1,6 +1,6 @@
 //! The copy of a parent group's tables from which a split creates the child group. The copy starts
 //! as a snapshot of the parent. The parent's log entries are then applied to it, up to the split
-//! entry.
+//! entry: the entry that divides the keys between the two groups.
 //!
 //! Invariant: the copy equals the parent's tables as of some log entry. This holds even after a
 //! crash, since the id of the last applied entry is stored with the rows. All functions here block.
@@ -25,8 +25,8 @@ const BATCH_ENTRIES: u64 = 64;
 /// Maximum duration of one replay call, so that the caller can check for cancellation and low disk
 /// space even while the copy is far behind.
 const REPLAY_TIME_SLICE: Duration = Duration::from_secs(1);
-/// The copy is checkpointed after this many entries or bytes, so that the parent's log can be
-/// purged meanwhile.
+/// The copy is made durable (checkpointed) after this many entries or bytes, so that the parent's
+/// log can be purged while the split is in progress.
 const CHECKPOINT_ENTRIES: u64 = 20_000;
 const CHECKPOINT_BYTES: u64 = 64 << 20;
 /// Rate limit for copying the snapshot, which leaves disk bandwidth to clients.
@@ -42,7 +42,8 @@ pub(super) enum CopyError {
     Table(#[from] TableError),
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The copy cannot advance: the group needs a new copy, or a snapshot from another replica.
+    /// The copy cannot be brought to the split entry. This replica must make a new copy, or fetch
+    /// the child group from another replica.
     #[error(
         "cannot advance this replica's copy of the metadata group to the split point: log entries \
          are missing"
@@ -57,7 +58,7 @@ pub(super) enum CopyError {
 pub(super) enum ReplayProgress {
     /// The copy has every entry that the parent has applied.
     CaughtUp,
-    /// More entries remain, or are not on disk yet.
+    /// Entries remain to be replayed. Some may not have been written to the local log yet.
     Behind,
     /// The copy has every entry up to the split entry.
     SplitReached,
@@ -67,9 +68,9 @@ pub(super) struct GroupCopy {
     pub(super) parent: MetaGroupId,
     pub(super) child: MetaGroupId,
     tables: Tables,
-    /// Index of the last applied entry.
+    /// Log index of the last parent entry applied to the copy.
     applied_index: u64,
-    /// Index of the last entry known to survive a power loss.
+    /// Log index of the last applied entry whose changes are known to survive a power loss.
     durable_index: u64,
     /// Size of the entries applied since the last checkpoint.
     bytes_since_checkpoint: u64,
@@ -121,7 +122,8 @@ impl GroupCopy {
         stop_flag: Arc<AtomicBool>,
     ) -> Result<Self, CopyError> {
         remove_dir_if_exists(&tables_dir(&factory.dir, child.0))?;
-        // Check before writing anything, since a failed copy is retried indefinitely.
+        // Check the free disk space before writing anything, since a failed copy is retried
+        // indefinitely.
         let required_bytes = dir_size(&tables_dir(&factory.dir, parent.0)) + FREE_BYTES_MIN;
         if factory.database.free_disk_bytes().map_err(TableError::Io)? < required_bytes {
             return Err(TableError::Io(disk_full_error()).into());
@@ -149,8 +151,8 @@ impl GroupCopy {
         })
     }
 
-    /// Applies the parent's newer entries. `purged_index` returns the last index purged from the
-    /// parent's log.
+    /// Applies to the copy the parent's log entries that it lacks. `purged_index` returns the last
+    /// index purged from the parent's log.
     pub(super) fn replay(
         &mut self,
         parent_state_machine: &StateMachine,
@@ -165,8 +167,8 @@ impl GroupCopy {
                     Ok((split_index.unwrap_or(applied_index), split_index.is_some()))
                 })?;
             // The copy is already past the split entry. This happens if the copy was made after the
-            // keys were divided, but before this replica learned of that from group 0. The child's
-            // rows may already have been deleted from such a copy.
+            // parent applied that entry, but before this replica learned from group 0 that the keys
+            // were divided. Such a copy may already lack rows that belong to the child.
             if is_split_applied && self.applied_index > target_index {
                 return Err(CopyError::LogGap);
             }
@@ -183,8 +185,9 @@ impl GroupCopy {
             let next_index = self.applied_index + 1;
             let end_index = (target_index + 1).min(next_index + BATCH_ENTRIES);
             let entries = database.read_entries(self.parent.0, next_index, end_index)?;
-            // Check for a purge only after reading. If the parent installed a snapshot meanwhile,
-            // the entries just read may never have been committed.
+            // Check for a purge only after reading. If the parent installed a snapshot during the
+            // read, the entries just read may be uncommitted leftovers of the log that the snapshot
+            // replaced.
             if next_index <= purged_index() {
                 return Err(CopyError::LogGap);
             }

@@ -66,12 +66,12 @@ impl GroupFactory {
         Ok(Group::start(config).await?)
     }
 
-    /// Starts a group from complete tables. The group's log continues after the tables' last
-    /// applied entry, in that entry's term, so all replicas with these tables start with the same
-    /// log position.
+    /// Starts a group from tables that already hold its full state. The group's log continues after
+    /// the tables' last applied entry, in that entry's term, so all replicas with these tables
+    /// start at the same log position.
     ///
-    /// The group counts as started once its vote is on disk. If the replica crashes before then,
-    /// this step is repeated.
+    /// The group counts as started once its Raft vote is on disk. If the replica crashes before
+    /// then, it calls this function again after the restart.
     pub(super) async fn start_from_tables(
         &self,
         group: MetaGroupId,
@@ -103,7 +103,8 @@ impl GroupFactory {
         self.start(group, log, state_machine).await
     }
 
-    /// Creates an empty log, which keeps the previous vote if this replica hosted the group before.
+    /// Creates an empty log store. If this replica hosted the group before, its previous Raft vote
+    /// is preserved.
     fn new_log(&self, group: MetaGroupId) -> Result<LogStore, StoreError> {
         let retained_log = self.database.load_departed(group.0)?;
         Ok(LogStore::new(
@@ -114,8 +115,9 @@ impl GroupFactory {
         ))
     }
 
-    /// Deletes a departed group's data, except for its vote. `left_at_index` is the log index at
-    /// which this replica was no longer a member. The removal is repeated if a crash interrupts it.
+    /// Deletes the data of a group that has moved off this replica, except for the Raft vote.
+    /// `left_at_index` is the log index at which this replica stopped being a member. The removal
+    /// is repeated if a crash interrupts it.
     pub(in crate::server) async fn remove_group(
         &self,
         group: MetaGroupId,
@@ -138,7 +140,8 @@ impl GroupFactory {
         Ok(self.writer.leave(group.0, completed_departure).await?)
     }
 
-    /// Returns the log index at which this replica was no longer a member of a departed group.
+    /// Returns the log index at which this replica stopped being a member of `group`, or 0 if it
+    /// never left the group.
     pub(in crate::server) fn departure_index(
         &self,
         group: MetaGroupId,

@@ -24,7 +24,8 @@ use tokio::task::{JoinError, JoinSet, spawn_blocking};
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Delay before a retry after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout for telling group 0 whether this replica has a copy, after which the report is retried.
+/// Timeout for reporting to group 0 whether this replica has a copy. A report that times out is
+/// retried.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(in crate::server) async fn run(core: Arc<ReplicaCore>, factory: Arc<GroupFactory>) {
@@ -86,9 +87,10 @@ struct SplitWorker {
     copy: Option<GroupCopy>,
     /// Whether the last attempt to create a copy failed, for example because the disk is full.
     last_copy_failed: bool,
-    /// Whether all stale copies have been removed.
+    /// Whether all copies left on disk by aborted splits or moved groups have been removed.
     has_removed_stale_copies: bool,
-    /// Groups that have a fence driver: those known at startup, and those added since.
+    /// Groups that already have a fence driver: the task that makes a group commit group 0's
+    /// configuration changes (fences). Includes the groups known at startup and those added since.
     groups_with_fence_driver: BTreeSet<MetaGroupId>,
     /// Fence drivers of the groups added since startup.
     fence_drivers: JoinSet<()>,
@@ -130,7 +132,8 @@ impl SplitWorker {
         }
     }
 
-    /// Publishes which part of the parent's log the copy still needs, so that it is not purged.
+    /// Publishes which part of the parent's log the copy still needs, so that this part is not
+    /// purged.
     fn update_log_pin(&self) {
         self.core.split_log_pin.set(match &self.copy {
             Some(copy) => {
@@ -152,7 +155,8 @@ impl SplitWorker {
         }
     }
 
-    /// Starts a child group that has taken over half of its parent's keys.
+    /// Starts a child group that has taken over half of its parent's keys. Does nothing if the
+    /// local copy has not reached the split entry yet.
     async fn start_child(
         &mut self,
         view: &ClusterView,
@@ -201,8 +205,8 @@ impl SplitWorker {
         parent: MetaGroupId,
         child: MetaGroupId,
     ) -> Result<(), SplitError> {
-        // The child id of an aborted split is reused by the next split, which may have a different
-        // parent.
+        // Compare the parent too: the next split reuses the child id of an aborted split, possibly
+        // with a different parent.
         if self
             .copy
             .as_ref()
@@ -217,7 +221,7 @@ impl SplitWorker {
 
     /// Replays new entries into the copy; returns `None` if there is no copy. An error closes the
     /// copy, because tables that have failed once keep failing until they are reopened. The next
-    /// step reopens the copy, and so finds out whether it is still usable.
+    /// call to `step` reopens the copy and checks whether it is still usable.
     async fn replay(&mut self) -> Result<Option<ReplayProgress>, CopyError> {
         let Some(mut copy) = self.copy.take() else {
             return Ok(None);
@@ -299,7 +303,8 @@ impl SplitWorker {
         Ok(())
     }
 
-    /// Deletes the files of a closed copy, unless its group is running or starting on this replica.
+    /// Deletes the files of a closed copy, unless the child group is running or starting on this
+    /// replica.
     async fn remove_copy_files(&self, child: MetaGroupId) -> Result<(), SplitError> {
         let Some(_guard) = self.core.groups.lock_for_start(child.0).await else {
             return Ok(());
@@ -324,8 +329,8 @@ impl SplitWorker {
         if self.has_removed_stale_copies || view.splits.current.is_some() {
             return Ok(());
         }
-        // Remove copies of groups that moved to other replicas while this replica was down. If such
-        // a group moves back, it is fetched from those replicas.
+        // Remove the copies for child groups that moved to other replicas while this replica was
+        // down. If such a group moves back, it is fetched from those replicas.
         let is_stale = |group: &&MetaGroupId| !self.core.is_created_by_split(view, **group);
         let stale_groups: Vec<MetaGroupId> = view
             .overview
@@ -337,8 +342,9 @@ impl SplitWorker {
         for group in stale_groups {
             self.remove_copy_files(group).await?;
         }
-        // Remove the copy for a split that was aborted during copying, or while this replica was
-        // down. The local view of group 0 may be stale, so query the leader.
+        // Remove the copy for a split that was aborted while the copy was being created, or while
+        // this replica was down. The local view of group 0 may be stale, so first confirm with its
+        // leader that no split is in progress.
         let next_child_id = MetaGroupId(view.overview.index_groups.len() as u16 + 1);
         if self.core.group(next_child_id.0).is_none()
             && tables_dir(&self.factory.dir, next_child_id.0).exists()
@@ -356,7 +362,8 @@ impl SplitWorker {
         Ok(())
     }
 
-    /// Drops the copy if its split was aborted or its group has moved to other replicas.
+    /// Closes and deletes the copy if its split was aborted or the child group has moved to other
+    /// replicas. Otherwise removes any stale copies from disk.
     async fn drop_unneeded_copy(&mut self, view: &ClusterView) -> Result<(), SplitError> {
         let is_unneeded = |copy: &mut GroupCopy| {
             let child_exists = view.overview.index_groups.contains(&copy.child);

@@ -1,12 +1,12 @@
 //! The split work that leaders perform, in three steps:
 //!
 //! 1. Count the bucket usage that moves to the child group.
-//! 2. Divide the keys, once every voter has its copy.
+//! 2. Divide the keys, once every voter has its copy of the parent.
 //! 3. Delete from each of the two groups the rows that now belong to the other.
 //!
 //! The parent group's leader coordinates, because the leader of group 0 (the cluster configuration
-//! group) may not host the parent. A new leader resumes from the state in the tables. Groups that
-//! exceed the object limit are split automatically.
+//! group) may not host the parent. A new leader resumes from the state in the tables. A group is
+//! split automatically when its object count exceeds the split threshold.
 
 use crate::server::ReplicaCore;
 use crate::server::cluster::ClusterView;
@@ -31,14 +31,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between checks of the groups' sizes.
 const SIZE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// Rows per command. Applying one takes about 10 ms, during which client commands wait. With
-/// smaller batches, a large group would spend most of its split waiting for commits.
+/// Maximum number of rows that one counting or trimming command processes. Applying such a command
+/// takes about 10 ms, during which client commands wait. With smaller batches, a large group would
+/// spend most of its split waiting for commits.
 const BATCH_ROWS: u32 = 2048;
 /// Number of commands in flight at once.
 const PIPELINE_DEPTH: usize = 4;
 /// How long the leaders of the parent group and of group 0 must have been unchanged before keys are
-/// divided. A power loss may destroy copies that replicas have already reported to group 0. This
-/// delay gives replicas time to report such a loss to group 0.
+/// divided. A leader change may indicate a power loss, which can destroy copies that replicas have
+/// already reported to group 0. The delay gives those replicas time to report the loss.
 const LEADER_TENURE_MIN: Duration = Duration::from_secs(3);
 
 pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
@@ -210,10 +211,10 @@ async fn evaluate_on_local_table(
         .ok()
 }
 
-/// Commits `PIPELINE_DEPTH` copies of a row-processing command at once, so that their log entries
-/// share a flush. Otherwise the split of a large group would spend most of its time waiting for
-/// flushes. Surplus commands, with no rows left to process, do nothing. Returns whether any command
-/// was committed.
+/// Submits a row-processing command `PIPELINE_DEPTH` times concurrently, so that the log entries
+/// share a flush. Each command processes the next batch of rows, or does nothing if none are left.
+/// Without this, the split of a large group would spend most of its time waiting for flushes.
+/// Returns whether any command was committed.
 async fn commit_batches(core: &ReplicaCore, group: MetaGroupId, command: IndexCommand) -> bool {
     let id = CommandId {
         lease: LeaseId(0),
@@ -232,13 +233,14 @@ async fn commit_batches(core: &ReplicaCore, group: MetaGroupId, command: IndexCo
     join_all(commit_futures).await.iter().any(Result::is_ok)
 }
 
-/// Sends a command to the leader of group 0. Errors are ignored: a later pass resends a command
-/// that did not take effect.
+/// Sends a command to the leader of group 0. Errors are ignored: a later iteration of `run` resends
+/// a command that did not take effect.
 async fn commit_cluster_command(metadata: &Metadata, command: ClusterCommand) {
     let _ = metadata.cluster_command_with_id(None, command).await;
 }
 
-/// Starts splitting the largest group that this replica leads, if it exceeds the object limit.
+/// Starts splitting the largest group that this replica leads, if its object count exceeds the
+/// split threshold.
 async fn split_largest_group(core: &ReplicaCore, metadata: &Metadata, view: &ClusterView) {
     let Some(objects_max) = view.splits.objects_max else {
         return;
@@ -246,7 +248,8 @@ async fn split_largest_group(core: &ReplicaCore, metadata: &Metadata, view: &Clu
     if view.overview.index_groups.len() >= usize::from(INDEX_GROUPS_MAX) {
         return;
     }
-    // Older processes cannot locate keys that a split has moved.
+    // Split only once the cluster's feature level supports it: older releases cannot locate keys
+    // that a split has moved.
     let required_level = CLUSTER_COMMAND_COUNTS.level_of(&ClusterCommand::SplitGroup {
         group: MetaGroupId(1),
     });

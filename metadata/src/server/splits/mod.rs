@@ -1,10 +1,10 @@
-//! A replica's part in splitting a metadata group.
+//! The work that each replica does to split a metadata group.
 //!
 //! Every replica copies the parent group, and replays the parent's commits into the copy
-//! ([`copy`]). At the log entry that divides the keys (the split fence), the copy becomes the child
-//! group ([`follow`]). All copies are identical at that entry, so each replica can start the child
-//! independently. A replica without a copy starts the child empty and fetches its state from the
-//! others. Steps that must happen only once are taken by the leaders ([`lead`]).
+//! ([`copy`]). At the log entry that divides the keys (the split entry, which is a fence), the copy
+//! becomes the child group ([`follow`]). All copies are identical at that entry, so each replica
+//! can start the child independently. A replica without a copy starts the child empty and fetches
+//! its state from the others. Steps that must happen only once are taken by the leaders ([`lead`]).
 
 mod copy;
 mod factory;
@@ -31,14 +31,15 @@ enum LogRequirement {
     /// copy yet.
     #[default]
     All,
-    /// The entries after the copy's last checkpoint. The fields are parent, child and checkpoint
-    /// index.
+    /// The entries after the copy's last checkpoint. The fields are the parent group, the child
+    /// group and the checkpoint's log index.
     EntriesAfter(MetaGroupId, MetaGroupId, u64),
     /// No entries: creating the copy failed. The next attempt starts from a new snapshot.
     Nothing,
 }
 
-/// This replica's current `LogRequirement`.
+/// Keeps the log entries that a split's copy still needs from being purged. Holds this replica's
+/// current `LogRequirement`.
 #[derive(Default)]
 pub(super) struct SplitLogPin(Mutex<LogRequirement>);
 
@@ -64,8 +65,8 @@ impl SplitLogPin {
 /// If a split's copy needs the group's log, returns the index after which the log must be retained
 /// (pinned). The pin lasts until the child has started on this replica.
 ///
-/// A nearly full disk releases the pin only if the split does not rely on this replica's copy. If
-/// the split does rely on it, the replica must first tell group 0 that it no longer has a copy.
+/// If the disk is nearly full, the pin is released early, unless the split relies on this replica's
+/// copy. In that case, the replica must first tell group 0 that it no longer has a copy.
 pub(super) fn pinned_log_index(
     core: &ReplicaCore,
     group: &Group,

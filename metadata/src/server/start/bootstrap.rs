@@ -4,9 +4,9 @@
 //! that they know of no existing cluster, since an unreachable peer might know of one. Bootstrap
 //! happens only once (see `bootstrap_marker`).
 //!
-//! The first entry of every group includes the members' incarnations, so that a replica that later
-//! loses its store is never mistaken for the original member. Initial leaders are spread across the
-//! replicas.
+//! The first log entry of every group includes each member's incarnation (the id of its store), so
+//! that a replica that later loses its store is never mistaken for the original member. Initial
+//! leaders are spread across the replicas.
 
 use crate::raft::InvalidAddress;
 use crate::raft_types::Replica;
@@ -29,8 +29,9 @@ const PEER_GREETING_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for a new cluster's first command, after which it is resent.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Runs after the groups have started. Bootstraps the cluster if configured, and fails if the
-/// replica's id belongs to another incarnation.
+/// Runs after the groups have started. Bootstraps the cluster if this replica is configured to.
+/// Fails if the cluster knows this replica's id with a different store incarnation, which means
+/// that its store was lost.
 pub(in crate::server) async fn run(
     core: &Arc<ReplicaCore>,
     config: &MetadataServerConfig,
@@ -90,8 +91,8 @@ async fn initial_members(core: &ReplicaCore) -> BTreeMap<u64, Replica> {
         .collect()
 }
 
-/// Greets every peer, and returns the members of the new cluster. Fails unless all peers respond
-/// and none belongs to a cluster.
+/// Asks every peer to identify itself, and returns the members of the new cluster. Fails unless all
+/// peers respond and none belongs to a cluster.
 async fn collect_initial_members(
     core: &ReplicaCore,
     config: &MetadataServerConfig,
@@ -111,8 +112,8 @@ async fn collect_initial_members(
         }
         let (incarnation, greeting) = loop {
             match greet(&core.identity, address).await {
-                // Accept a different id from a bootstrapped peer, which may have rejoined under a
-                // new id.
+                // A peer that already belongs to a cluster may have rejoined under a new id, so a
+                // mismatch is not a configuration error. The existing cluster is reported below.
                 Ok(response) if response.id == id || response.greeting.is_bootstrapped => {
                     break (response.incarnation, response.greeting);
                 }
@@ -246,8 +247,8 @@ async fn finish_bootstrap(
         peers: core.peers.values().cloned().collect(),
         timeout: BOOTSTRAP_TIMEOUT,
     });
-    // Raise the feature level first, so that no client sees the new cluster at an unnecessarily old
-    // level.
+    // Raise the feature level before the bootstrap command, so that no client sees the new cluster
+    // at a lower level than all replicas support.
     let feature_level = levels::lowest_level(core, members)
         .await
         .ok_or(BootstrapError::ReplicaUnreachable)?;

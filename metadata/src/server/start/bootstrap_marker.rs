@@ -20,10 +20,11 @@ use std::time::Duration;
 use tenfour_types::{ClusterId, REPEAT_INTERVAL, Scaled};
 use tokio::time::timeout;
 
-/// How long to wait for the remaining replicas once one has reported an existing cluster.
+/// Once one peer has reported an existing cluster, how long to wait for each further peer's
+/// response.
 const PEERS_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How long to wait for another replica to bootstrap the cluster again, after all replicas have
-/// responded that they are empty.
+/// reported that their stores are empty.
 const REBOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Waits until this replica belongs to a cluster, then writes a marker to each writable location.
@@ -84,7 +85,7 @@ pub(in crate::server) fn has_marker(config: &MetadataServerConfig) -> bool {
     !existing_markers(config).is_empty()
 }
 
-/// A harmless explanation for an empty store in an existing cluster.
+/// Why the store is empty although a bootstrap marker exists, in the cases where no data was lost.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::server) enum EmptyStoreOutcome {
     /// The cluster has just been bootstrapped with this replica as a member.
@@ -93,9 +94,9 @@ pub(in crate::server) enum EmptyStoreOutcome {
     NotMember,
 }
 
-/// Determines why the data directory is empty although a marker exists. There are three cases: this
-/// is a new replica on a reused machine, its store was lost, or all replicas' stores were lost.
-/// Waits indefinitely for the peers, and serves no requests meanwhile.
+/// Determines why the data directory is empty although a bootstrap marker exists. There are three
+/// cases: this is a new replica on a reused machine, this replica's store was lost, or all
+/// replicas' stores were lost. Waits indefinitely for the peers, and serves no requests meanwhile.
 pub(in crate::server) async fn resolve_empty_store(
     core: &ReplicaCore,
     config: &MetadataServerConfig,
@@ -186,7 +187,8 @@ fn existing_markers(config: &MetadataServerConfig) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Returns whether `path` may be a marker. Unreadable and partially written files count as markers.
+/// Returns whether `path` may be a bootstrap marker for this cluster. To be safe, unreadable and
+/// partially written files count as markers.
 fn may_be_marker(path: &Path, cluster_id: ClusterId) -> bool {
     match fs::read(path) {
         Ok(contents) => marker_text(cluster_id).as_bytes().starts_with(&contents),

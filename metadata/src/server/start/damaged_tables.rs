@@ -1,8 +1,8 @@
 //! Replaces a metadata group's corrupt tables with a copy from the other replicas.
 //!
 //! A replica that detects corruption keeps running while it is needed for a quorum, since most of
-//! its data is still readable. Once the other replicas have a quorum without it, the replica stops,
-//! and fetches the group's tables from the leader at its next start.
+//! its data is still readable. Once the other replicas have a quorum without it, the replica stops.
+//! When it next starts, it fetches the group's tables from the leader.
 //!
 //! The replica keeps its identity, since its votes and log are intact. The leader's copy is
 //! consistent with that log: the copy contains only committed state, and is no older than this
@@ -31,9 +31,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum random pause between quorum checks, so that replicas with damaged tables stop one at a
 /// time.
 const QUORUM_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(10);
-/// If the tables are still damaged after startup, the replica waits a random time, up to this long,
-/// before it stops to fetch them again. The fetch may have failed because the other replicas were
-/// restarting with damage too, or because the disk is full.
+/// If the tables are still damaged after startup, the fetch at startup has failed: the other
+/// replicas may have been restarting with damaged tables too, or the disk is full. The replica then
+/// waits a random time, up to this long, before it stops to retry the fetch.
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(300);
 /// Maximum number of snapshot chunks queued for installation.
 const QUEUED_CHUNKS_MAX: usize = 2;
@@ -122,7 +122,8 @@ pub(in crate::server) async fn fetch_from_peers(
         .ok_or_else(|| unavailable_error(&"the cluster has no other replica"))?;
     let deadline = Instant::now() + PEERS_TIMEOUT.scaled();
     loop {
-        // The status response also updates the replicas' addresses.
+        // Request the status first, since its response updates the client's list of replica
+        // addresses.
         let export_result = match metadata.status().await {
             Ok(_) => metadata.export(group).await,
             Err(error) => Err(error),

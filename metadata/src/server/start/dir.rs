@@ -59,7 +59,7 @@ impl ReplicaDirectory {
         let mut log_states = database.load()?;
         let writer = Writer::start(Arc::clone(&database))?;
         let mut groups = Vec::new();
-        // A group created by a split counts as started once it has a vote.
+        // A group created by a split counts as started once its Raft vote has been persisted.
         let has_started = |group: &&u16| {
             log_states
                 .get(*group)
@@ -72,9 +72,9 @@ impl ReplicaDirectory {
         let group_numbers: Vec<u16> = (0..=identity.index_groups)
             .chain(split_groups.copied())
             .collect();
-        // A departure record means that the group has moved off this replica. If the cleanup
-        // finished but the group has tables or a log again, it has moved back. A log alone counts
-        // as hosting the group, because the replica may have acknowledged entries in it.
+        // A departure record normally means that the group has moved off this replica. But if the
+        // cleanup finished and the group has tables or a log again, the group has moved back. A log
+        // without tables is enough, because the replica may have acknowledged entries in that log.
         let has_moved_away = |group: &u16| {
             let Some(log_state) = log_states.get(group) else {
                 return false;

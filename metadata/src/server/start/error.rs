@@ -77,7 +77,7 @@ pub enum StartError {
          the cluster already exists"
     )]
     NoRootUser,
-    /// This replica's id belongs to a cluster member, but its store is missing.
+    /// This replica's id belongs to a cluster member, but its data directory is empty.
     #[error(
         "replica {id} is a member of the cluster, but its data directory is empty: its store was \
          lost. If the store cannot be recovered, {REJOIN_HELP}"
@@ -86,7 +86,8 @@ pub enum StartError {
     /// Startup cannot proceed without other replicas, which are unreachable.
     #[error("{0}")]
     PeersUnreachable(String),
-    /// The cluster's stores may contain data that this version cannot read.
+    /// The cluster's feature level is higher than this release supports, so the stores may contain
+    /// data that it cannot read.
     #[error(
         "the cluster is at feature level {cluster_level}, but this process supports only level \
          {max_level}: run a newer version of tenfour. No data was modified"

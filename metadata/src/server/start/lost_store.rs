@@ -1,4 +1,5 @@
-//! Determines whether a replica's empty store is new or lost, by querying the other replicas.
+//! Queries the other replicas to determine whether this replica's store is empty because the
+//! replica is new, or because its data was lost.
 
 use crate::server::ReplicaCore;
 use crate::server::greeting::{GREET_TIMEOUT, wait_for_greeting};
@@ -18,7 +19,7 @@ pub(super) enum EmptyStorePolicy {
     LostIfMember,
     /// The store always counts as lost, because the replica is assumed to have been a member.
     AlwaysLost,
-    /// The loss is already known, and this is the replacement replica.
+    /// The loss was already handled: this replica has a new id and replaces the lost one.
     Replacement,
 }
 
@@ -51,8 +52,8 @@ async fn retry_lost_store_check(core: Arc<ReplicaCore>, policy: EmptyStorePolicy
     }
 }
 
-/// Returns whether a peer lists this replica's id with a different store incarnation, or `None` if
-/// that cannot be determined yet. Returns `Some(false)` without asking the peers once the local
+/// Returns whether the peers' responses show that this replica's store was lost, or `None` if that
+/// cannot be determined yet. Returns `Some(false)` without querying the peers once the local
 /// membership includes this replica.
 pub(super) async fn was_store_lost(core: &ReplicaCore, policy: EmptyStorePolicy) -> Option<bool> {
     if core.member(core.id).is_some() {
@@ -70,7 +71,8 @@ pub(super) async fn was_store_lost(core: &ReplicaCore, policy: EmptyStorePolicy)
 /// What the peers know about a replica with an empty store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum PeerVerdict {
-    /// The id is a member with another incarnation: the store was lost.
+    /// The store was lost: the id is a member with another incarnation, or a cluster exists and the
+    /// policy is `AlwaysLost`.
     OtherIncarnation,
     /// The id is a member with this incarnation.
     SameIncarnation,

@@ -180,7 +180,8 @@ async fn start_once(
             },
         )
     };
-    // The factory keeps group 0's tables open, so the factory must be dropped if startup fails.
+    // The factory holds group 0's tables open through `cluster_query_handler`. It must be dropped
+    // if startup fails, so that they can be opened again.
     let group_factory = Arc::new(GroupFactory {
         replica: config.id,
         timing: config.timing,
@@ -349,7 +350,7 @@ fn validate_config(config: &MetadataServerConfig) -> Result<(), StartError> {
 }
 
 /// Detects failed groups and stores, triggers checkpoints and log purges, completes interrupted
-/// membership changes, and expires abandoned snapshots.
+/// membership changes, and deletes abandoned incoming snapshots.
 async fn monitor_groups(
     core: Arc<ReplicaCore>,
     database: Arc<Database>,
@@ -365,8 +366,8 @@ async fn monitor_groups(
             reason = writer_failure.wait() => Some(reason.to_string()),
             _ = ticks.tick() => core.groups.iter().find_map(|group| group.fatal_error()),
         };
-        // Check the directory even if nothing has failed. A missing directory is reported first,
-        // since it explains any other failure.
+        // Check that the data directory still exists, even if nothing has failed. A missing
+        // directory takes precedence as the reported reason, since it explains any other failure.
         let dir_error = database
             .check_dir_exists()
             .err()

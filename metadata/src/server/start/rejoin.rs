@@ -1,15 +1,16 @@
 //! Rejoins the cluster after the replica's store was lost or damaged. The replica rejoins under a
 //! new id, with an empty directory. It is a learner until it has caught up.
 //!
-//! The lost store's votes and acknowledgements are unknown, so the old id is never reused. The
-//! other replicas add the new replica and remove the old one. As long as the other replicas form a
-//! majority of every group, they hold every acknowledged write. The old store is not moved aside
-//! until that majority has responded, since the old store might otherwise hold the last copy of
-//! some data.
+//! The votes and log acknowledgements in the lost store are unknown, so the old id is never reused.
+//! The other replicas add the new replica and remove the old one. As long as the other replicas
+//! form a majority of every group, they hold every acknowledged write. The old store is not moved
+//! aside until that majority has responded: without the majority, the old store might hold the last
+//! copy of some data.
 //!
-//! The most recent old store is kept in the `lost/` subdirectory. The data directory also records
-//! which configured replica id it belongs to, so that a directory that was copied to another
-//! machine is detected. Such a copy would duplicate the original replica, and must not vote.
+//! The most recent old store is kept in the `lost/` subdirectory. After a rejoin, the stored
+//! replica id differs from the id in the configuration file, so the data directory also records the
+//! configured id. This detects a directory that was copied to another machine. Such a copy would
+//! duplicate the original replica, and must not vote.
 
 use crate::server::cluster::ClusterView;
 use crate::server::start::error::StartError;
@@ -26,9 +27,10 @@ use tenfour_metadata_client::client::{
 };
 use tenfour_types::{MetaGroupId, Scaled};
 
-/// Subdirectory for the remains of a lost store.
+/// Subdirectory into which the files of a lost or damaged store are moved.
 const LOST_DIR: &str = "lost";
-/// After a replica has rejoined under a new id, this file records the id in its configuration.
+/// After a replica has rejoined under a new id, this file records its original id, which the
+/// configuration file still contains.
 const CONFIGURED_ID_FILE: &str = "configured-id";
 /// How long to wait for a majority of the other replicas. After that, the start fails and should be
 /// retried.
@@ -39,8 +41,8 @@ const ADMISSION_TIMEOUT: Duration = Duration::from_secs(120);
 /// Delay before retrying a rejected request.
 const REJECTION_BACKOFF: Duration = Duration::from_secs(2);
 
-/// Moves the lost store aside and switches `config` to a new replica id. The id from the
-/// configuration file is recorded in the directory.
+/// Moves the lost store aside and switches `config` to a new replica id. Records `configured_id`,
+/// the id from the configuration file, in the data directory.
 pub(in crate::server) async fn reset_with_new_id(
     config: &mut MetadataServerConfig,
     configured_id: u64,
@@ -65,13 +67,15 @@ pub(in crate::server) async fn reset_with_new_id(
     Ok(())
 }
 
-/// If the replica has rejoined under a new id, switches `config` to the id stored in its directory.
-/// Returns whether the id was switched.
+/// If the replica has rejoined under a new id, switches `config` to the id stored in its data
+/// directory. Returns whether the id was switched.
 ///
-/// Without `replace_lost`, the id is adopted only if the directory records this replica's
-/// configured id, and the configuration does not assign the stored id to another peer. A directory
-/// whose id is not adopted is rejected later in startup. Earlier versions did not record the
-/// configured id; if it is missing and `replace_lost` is set, this function records it.
+/// The stored id is adopted only if the directory's `CONFIGURED_ID_FILE` matches `config.id`.
+/// Without `replace_lost`, the stored id must also not belong to another configured peer. If the id
+/// is not adopted, startup rejects the directory later.
+///
+/// Earlier releases did not write `CONFIGURED_ID_FILE`. If the file is missing, the id is adopted
+/// only with `replace_lost`, and this function then creates the file.
 pub(in crate::server) fn adopt_stored_id(config: &mut MetadataServerConfig) -> bool {
     let stored_identity = Identity::read_unchecked(&config.dir)
         .filter(|stored_identity| stored_identity.cluster == config.cluster);
@@ -162,8 +166,8 @@ async fn wait_for_unused_id(config: &MetadataServerConfig) -> Result<u64, StartE
     }
 }
 
-/// Describes the first group that has no majority, if any. Learners and removed replicas do not
-/// count.
+/// Describes the first group in which fewer than a majority of voters are reachable and up to date,
+/// if any. Learners and removed replicas do not count.
 pub(in crate::server) fn describe_missing_quorum(status: &MetadataStatus) -> Option<String> {
     let caught_up_voter_count = |group: &GroupStatus| status.count_voters(group).0;
     let group_status = status

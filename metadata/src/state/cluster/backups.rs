@@ -1,5 +1,5 @@
-//! Numbering and retention of metadata backups. Numbers are never reused, so stripes of different
-//! backups cannot be confused.
+//! Numbering and retention of metadata backups. Numbers are never reused, so the stripes that store
+//! different backups cannot be confused.
 //!
 //! An incremental backup can be restored only with the full backup that it depends on. From feature
 //! level 3 on, a full backup and its incremental backups therefore expire together. Invariant: the
@@ -30,8 +30,8 @@ pub fn backup_series(table: &dyn Table) -> Result<BackupSeries, TableError> {
     })
 }
 
-/// Returns the highest backup number at the time this state was restored; backups with higher
-/// numbers were taken after the restore. Returns `None` if the state was never restored.
+/// Returns the highest backup number at the time the metadata was restored; backups with higher
+/// numbers were taken after the restore. Returns `None` if the metadata was never restored.
 pub fn last_backup_before_restore(table: &dyn Table) -> Result<Option<u64>, TableError> {
     rows::get(
         table,
@@ -41,8 +41,8 @@ pub fn last_backup_before_restore(table: &dyn Table) -> Result<Option<u64>, Tabl
 }
 
 /// After a restore, adds any missing `required_backups` (the older backups that the restored one
-/// depends on) to the retained list. Also abandons any backup that was in progress, and ends the
-/// backup series, so that no later incremental backup builds on that series.
+/// depends on) to the retained list. Also abandons any full backup that was in progress, and clears
+/// the series id, which forces the next backup to be a full one.
 pub fn reset_series_after_restore(
     table: &mut dyn TableMut,
     required_backups: &[BackupInfo],
@@ -82,8 +82,8 @@ fn save_full_backups(
     )
 }
 
-/// Allocates the next backup number if `last_known_number` is the last one allocated, so that only one of
-/// several concurrent callers succeeds.
+/// Allocates the next backup number. Rejected unless `last_known_number` is the last number
+/// allocated, so that only one of several concurrent callers succeeds.
 pub(super) fn start(
     txn: &mut ClusterTxn<'_>,
     last_known_number: u64,
@@ -116,8 +116,8 @@ pub(super) fn start_full(
     Ok(reply)
 }
 
-/// Records a completed backup. Rejects the backup if a later one has superseded it, since deletion
-/// of its chunks may already have started.
+/// Records a completed backup, below feature level 3. Rejects the backup if a later one has
+/// superseded it, since a superseded backup's chunks may already be partly deleted.
 pub(super) fn finish(
     txn: &mut ClusterTxn<'_>,
     backup: &BackupInfo,
@@ -126,9 +126,9 @@ pub(super) fn finish(
         backups: mut stored_backups,
         full: full_backups,
     } = backup_series(txn.table)?;
-    // A recorded full backup shows that the cluster reached feature level 3 while this backup ran.
-    // Reject this backup in that case, because the count-based expiry below could remove the base
-    // of an incremental backup.
+    // If a full backup has been recorded, the cluster reached feature level 3 while this backup
+    // ran. Reject this backup in that case: the code below expires backups by count, and could
+    // remove a full backup that incremental backups depend on.
     let has_full_backups = !full_backups.retained.is_empty();
     if has_full_backups
         || stored_backups.highest_number() >= backup.number
@@ -194,8 +194,9 @@ pub(super) fn finish_in_series(
             lost_disks: lost_disk_ids.clone(),
         });
     }
-    // The backup with the newest data must be last in `retained`. A full backup has older data than
-    // the incremental backups that were taken while it was being stored.
+    // The backup with the newest data must be last in `retained`, but the last to finish is not
+    // always the newest: a full backup has older data than the incremental backups that were taken
+    // while it was being stored.
     let sum_of_log_indexes = |backup: &BackupInfo| {
         backup
             .applied
@@ -230,8 +231,9 @@ pub(super) fn finish_in_series(
     Ok(Ok(ClusterSuccess::Done))
 }
 
-/// Returns how many of the oldest full backups are not needed to restore to `keep_from_ms` or
-/// later. At least `FULL_BACKUPS_RETAINED_MIN` and at most `FULL_BACKUPS_RETAINED_MAX` full backups remain.
+/// Returns how many of the oldest full backups are not needed to restore to the time `keep_from_ms`
+/// or later. The result is clamped so that at least `FULL_BACKUPS_RETAINED_MIN` and at most
+/// `FULL_BACKUPS_RETAINED_MAX` full backups remain.
 fn count_expired(full_backups: &[FullBackup], keep_from_ms: u64) -> usize {
     let expired_by_age_count = full_backups
         .iter()

@@ -1,5 +1,5 @@
-//! The state mark ([`StateMark`]): an id that changes whenever the metadata is reset or restored,
-//! so that nodes can detect this.
+//! The state mark ([`StateMark`]): a random id that changes whenever the metadata is reset or
+//! restored, so that storage nodes can detect the reset or restore.
 //!
 //! Invariant: the mark is replaced by compare-and-swap, so one of several concurrent requests wins,
 //! and all of them receive the winning mark.

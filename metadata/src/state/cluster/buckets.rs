@@ -2,13 +2,13 @@
 //! id.
 //!
 //! Removal has two steps. First, the bucket is closed to writes. The other metadata groups learn of
-//! this through a fence (an ordered change that each of them commits). Second, the caller asks
-//! every group whether the bucket is empty, and reports the result. An empty bucket is removed, and
-//! a non-empty one is reopened.
+//! this through a fence (an ordered change that each of them commits). Second, the caller checks in
+//! every group whether the bucket is empty, and reports the result to group 0. An empty bucket is
+//! removed, and a non-empty one is reopened.
 //!
-//! Nothing is committed to a closed bucket, so the result stays valid until the bucket is reopened.
-//! Each attempt to close a bucket has a number (its *round*), and a late result from another round
-//! is rejected.
+//! Nothing is committed to a closed bucket, so the result of the check stays valid until the bucket
+//! is reopened. Each attempt to close a bucket has a number (its *round*), and a late result from
+//! an earlier round is rejected.
 
 use super::owners::{self, OwnerUsage};
 use super::{ClusterTxn, for_each_row, identities, settings, shares};
@@ -96,8 +96,8 @@ pub(super) fn change_settings(
     settings::change(txn, bucket_id, &row.bucket.owner, change)
 }
 
-/// Distributes a bucket's quota among the groups. Rejected if the bucket's quota no longer equals
-/// `quota`.
+/// Stores each metadata group's share of a bucket's quota. Rejected if the bucket's quota no longer
+/// equals `quota`, the value from which the shares were computed.
 pub(super) fn allocate_quota(
     txn: &mut ClusterTxn<'_>,
     bucket_id: BucketId,
@@ -181,15 +181,15 @@ pub(super) fn transfer_ownership(
     Ok(())
 }
 
-/// Adds all buckets to the index by id. This is needed for buckets that were created before the
-/// feature level was raised.
+/// Adds all buckets to the index that maps bucket ids to names. Buckets that were created below
+/// feature level `CONFIG_ENTRIES_LEVEL` are not in it yet.
 pub(super) fn index_all(txn: &mut ClusterTxn<'_>) -> Result<(), TableError> {
     scan_buckets(txn.table, |_| true)?
         .iter()
         .try_for_each(|row| add_to_index(txn, &row.bucket))
 }
 
-/// Adds a bucket to the index of buckets by id, and counts it in its owner's usage.
+/// Adds a bucket to the index that maps bucket ids to names, and counts it in its owner's usage.
 fn add_to_index(txn: &mut ClusterTxn<'_>, bucket: &Bucket) -> Result<(), TableError> {
     if !txn.tracks_config_entries() {
         return Ok(());

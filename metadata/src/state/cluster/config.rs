@@ -1,5 +1,5 @@
-//! Reads the config in batches of bounded size: all entries in pages, or only those listed in the
-//! change log.
+//! Reads the cluster configuration in batches of bounded size: either all entries, page by page, or
+//! only the entries that the change log lists as changed since a given version.
 
 use super::buckets::BucketRow;
 use super::entries::{CONFIG_ENTRY_TAGS, row_key};
@@ -26,7 +26,7 @@ pub fn cluster_config(table: &dyn Table) -> Result<Arc<Config>, TableError> {
 }
 
 /// Returns the current config. It is built incrementally from `base_config` if the change log still
-/// covers that version.
+/// has all changes since the version of `base_config`.
 pub fn update_cluster_config(
     table: &dyn Table,
     base_config: &Arc<Config>,
@@ -55,8 +55,8 @@ pub fn config_updates(
     read_updates(table, base_version, BATCH_TARGET_BYTES)
 }
 
-/// Returns a batch, marked as the last one, that has only the current version and the key slot
-/// assignment.
+/// Returns a batch that contains only the current config version and the assignment of key slots to
+/// metadata groups. Its `is_last` flag is set.
 pub fn config_slots(table: &dyn Table) -> Result<ConfigBatch, TableError> {
     Ok(ConfigBatch {
         entries: vec![slots_entry(table)?],

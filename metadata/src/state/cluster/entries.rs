@@ -10,8 +10,8 @@ use tenfour_metadata_client::api::cluster::ConfigKey;
 use tenfour_types::level::CONFIG_ENTRIES_LEVEL;
 use tenfour_types::limits::{CONFIG_ENTRIES_MAX, CONFIG_LOG_VERSIONS};
 
-/// The key tags of all config entries except the key slot assignment, in the order of
-/// [`ConfigKey`].
+/// The row key tags (first key byte) of all kinds of config entries except the key slot assignment,
+/// in the order of the variants of [`ConfigKey`].
 pub(super) const CONFIG_ENTRY_TAGS: [u8; 4] = [
     tag::BUCKET_NAME,
     tag::SETTINGS,
@@ -34,8 +34,10 @@ fn entry_count(table: &dyn Table) -> Result<u64, TableError> {
 }
 
 impl ClusterTxn<'_> {
-    /// Whether config entries are logged, indexed and limited individually, as they are from
-    /// feature level `CONFIG_ENTRIES_LEVEL` on. Before that, the config is treated as a single message.
+    /// Whether config entries are tracked individually: changes are logged, buckets are indexed by
+    /// id, and the number of entries is limited. This is the case from feature level
+    /// `CONFIG_ENTRIES_LEVEL` on. Below it, the config is sent as a single message, and its total
+    /// size is limited instead.
     pub(super) fn tracks_config_entries(&self) -> bool {
         self.level >= CONFIG_ENTRIES_LEVEL
     }
@@ -97,8 +99,8 @@ impl ClusterTxn<'_> {
         Ok(new_entry_count > 0 && entry_count(self.table)? + new_entry_count > CONFIG_ENTRIES_MAX)
     }
 
-    /// Initializes the entry count with the entries that were written before the feature level was
-    /// raised.
+    /// Initializes the entry count by counting the entries that were written before the feature
+    /// level was raised to `CONFIG_ENTRIES_LEVEL`.
     pub(super) fn init_entry_count(&mut self) -> Result<(), TableError> {
         let mut count = 0u64;
         for tag in CONFIG_ENTRY_TAGS {
@@ -115,7 +117,8 @@ impl ClusterTxn<'_> {
         )
     }
 
-    /// Logs the keys that changed in the current version, and trims the log.
+    /// Appends the keys that changed in the current config version to the change log, and removes
+    /// the versions that are more than `CONFIG_LOG_VERSIONS` old.
     pub(super) fn log_changed_entries(&mut self) -> Result<(), TableError> {
         if !self.tracks_config_entries() {
             return Ok(());

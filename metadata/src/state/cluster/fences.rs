@@ -41,11 +41,11 @@ pub(super) fn last_committed(table: &dyn Table, group: MetaGroupId) -> Result<u6
     Ok(rows::get(table, Space::State, &keys::fence_done(group))?.unwrap_or(0))
 }
 
-/// Sets each metadata group's last committed fence to the value found in that group's own tables.
-/// Used when restoring from one replica, whose groups may have applied different fences.
+/// Records in group 0 each metadata group's last committed fence, as read from that group's own
+/// tables. Used when restoring from one replica, whose groups may have applied different fences.
 ///
-/// Returns the first group that cannot resume, if any. Such a group is either ahead of group 0, or
-/// needs fences that group 0 has already discarded.
+/// Returns the first group that cannot continue from its fence, if any. Such a group is either
+/// ahead of group 0, or needs fences that group 0 has already discarded.
 pub fn resume_fences(
     table: &mut dyn TableMut,
     committed_fences: &[(MetaGroupId, u64)],
@@ -126,8 +126,9 @@ pub(super) fn mark_committed(
 }
 
 impl ClusterTxn<'_> {
-    /// Makes the response wait until all fences issued so far are committed. Used when an earlier
-    /// command has already made the requested change, but its fences may still be pending.
+    /// Delays the command's response until all groups have committed all fences issued so far. Used
+    /// when an earlier command has already made the requested change, but its fences may still be
+    /// pending.
     pub(super) fn wait_for_all_fences(&mut self) {
         let Counters { fence, .. } = self.counters;
         self.awaited_fence = fence;

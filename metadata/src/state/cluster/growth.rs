@@ -1,5 +1,5 @@
 //! Grows and shrinks the cluster: admits, drains, replaces and removes nodes, and moves placement
-//! group slots a few at a time.
+//! group slots a few at a time. A slot assigns one shard position of a placement group to a disk.
 //!
 //! Invariants:
 //!
@@ -47,8 +47,8 @@ pub(super) fn admit_nodes(
     publish(txn, &old_map, map)
 }
 
-/// Makes the metadata groups accept commits with shards on these nodes again, in case an unfinished
-/// removal (see [`close`]) made them reject such commits.
+/// Makes the metadata groups accept commits that reference shards on these nodes again. An
+/// unfinished node removal (see [`close`]) may have made the groups reject such commits.
 pub(super) fn reopen_nodes(
     txn: &mut ClusterTxn<'_>,
     map: &ClusterMap,
@@ -120,8 +120,8 @@ pub(super) fn replace(
     publish(txn, &old_map, map)
 }
 
-/// Prepares a node's removal: appends a fence after which all metadata groups reject commits with
-/// shards on the node. No slot may still reference the node's disks.
+/// Prepares a node's removal: appends a fence after which all metadata groups reject commits that
+/// reference shards on the node. Rejected if any slot still references the node's disks.
 pub(super) fn close(txn: &mut ClusterTxn<'_>, node: NodeId) -> Result<ClusterReply, TableError> {
     let map = load(txn.table)?;
     Ok(match disks_of_empty_node(&map, node) {
@@ -133,7 +133,7 @@ pub(super) fn close(txn: &mut ClusterTxn<'_>, node: NodeId) -> Result<ClusterRep
     })
 }
 
-/// Removes an empty node from the map permanently.
+/// Permanently removes a node from the map. Rejected if any slot still references its disks.
 pub(super) fn remove(txn: &mut ClusterTxn<'_>, node: NodeId) -> Result<ClusterReply, TableError> {
     let old_map = load(txn.table)?;
     let mut map = old_map.clone();
@@ -215,8 +215,8 @@ fn ids_with_tag(table: &dyn Table, tag: u8) -> Result<Vec<u32>, TableError> {
     Ok(ids)
 }
 
-/// Applies one balancer step, planned against the map at `epoch`. Rejected if the map has changed
-/// since.
+/// Applies one batch of slot moves that the balancer planned against the map at `epoch`. Rejected
+/// if the map has changed since.
 pub(super) fn move_slots(
     txn: &mut ClusterTxn<'_>,
     epoch: Epoch,

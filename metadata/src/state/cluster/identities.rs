@@ -15,9 +15,9 @@ pub(super) fn revision(table: &dyn Table) -> Result<u64, TableError> {
 }
 
 /// Increments the revision after access keys were changed by a command other than an
-/// `IdentityChange`. Concurrent identity changes are then rejected, so their senders have to
-/// recheck them against the new access keys. Does nothing if there has never been an identity
-/// change (revision 0).
+/// `IdentityChange`. An `IdentityChange` that was prepared at the previous revision is then
+/// rejected, so its sender must validate it again against the new access keys. Does nothing if
+/// there has never been an identity change (revision 0).
 pub(super) fn on_access_keys_changed(txn: &mut ClusterTxn<'_>) -> Result<(), TableError> {
     match revision(txn.table)? {
         0 => Ok(()),

@@ -1,8 +1,8 @@
 //! Tracks which replicas host each metadata group.
 //!
-//! A group's own Raft log is authoritative for its voters. The *locations* in group 0 are a copy,
-//! used to find the group. Until the first group move there is no locations row, and every replica
-//! hosts every group.
+//! A group's own Raft log is authoritative for its voters. The *locations* in group 0 are a copy of
+//! each group's voter list, used to find the group. Until the first group move there is no
+//! locations row, and every replica hosts every group.
 
 use super::ClusterTxn;
 use crate::state::keys::{self, tag};
@@ -33,7 +33,8 @@ pub(super) fn save(
     Ok(Ok(ClusterSuccess::Done))
 }
 
-/// Records a group's voters. Of two reports, the one with the higher `membership_index` wins.
+/// Records a group's voters. The report is ignored if a later membership (a higher
+/// `membership_index`, the log index of the membership entry) is already recorded.
 pub(super) fn record_location(
     txn: &mut ClusterTxn<'_>,
     group: MetaGroupId,
@@ -67,7 +68,7 @@ pub(super) fn record_location(
     save(txn, &locations)
 }
 
-/// Enables or disables automatic group moves.
+/// Enables or disables the automatic moves that spread metadata groups across replicas.
 pub(super) fn set_auto_spread(
     txn: &mut ClusterTxn<'_>,
     is_enabled: bool,

@@ -1,14 +1,14 @@
-//! The cluster map. Every change creates a new epoch. The new epoch and the moved slots are
-//! announced by fences (ordered changes that every other metadata group commits).
+//! The cluster map. Every change creates a new epoch. The new epoch and the moved placement group
+//! slots are announced by fences (ordered changes that every other metadata group commits).
 //!
-//! Slots move immediately when their disk is lost (poisoned, or its node marked out). Moves caused
-//! by adding or draining nodes, or by changes of weights and racks, happen in steps
+//! Slots move immediately when their disk is lost: it is poisoned, or its node is marked out. Moves
+//! caused by adding or draining nodes, or by changes of weights and racks, happen in steps
 //! (`metadata/src/state/cluster/growth.rs`). A node that is only down keeps its slots. A moved slot
-//! counts as repaired only after a repair that used the map of the move, or a later map, has
-//! completed.
+//! counts as repaired only once a repair has completed that used the epoch in which the slot moved,
+//! or a later one.
 //!
-//! At feature level 1, all slot moves that a change requires happen at once. Replicas of older
-//! releases behave that way, and all replicas must compute the same map.
+//! At feature level 1, all slot moves that a change requires happen in a single epoch. Replicas of
+//! older releases behave that way, and all replicas must compute the same map.
 
 use super::{ClusterTxn, cluster_level};
 use crate::state::keys::{self, tag};
@@ -46,7 +46,8 @@ pub(super) fn plan_groups(
     })
 }
 
-/// Records that repair found all shards of these slots on `disk`, the slots' assigned disk.
+/// Records that a repair using the map at `epoch` has confirmed that `disk` holds all shards of
+/// these slots. Skips slots that are no longer assigned to `disk`, or that moved after `epoch`.
 pub(super) fn mark_slots_repaired(
     txn: &mut ClusterTxn<'_>,
     disk: DiskId,
@@ -100,7 +101,8 @@ pub(super) fn build_groups(
 }
 
 /// Returns the number of node losses that stripes must survive. This is the map's value, or the
-/// default if that value is unset (0) and `level` allows shortened stripes.
+/// default if that value is unset (0) and the feature `level` allows shortened stripes (fewer
+/// shards than 10+4).
 fn effective_node_losses(level: Level, map: &ClusterMap) -> u8 {
     match map.node_losses {
         0 if level >= SHORTENED_STRIPES => NODE_LOSSES_DEFAULT,
@@ -119,8 +121,8 @@ pub(super) fn apply_level(txn: &mut ClusterTxn<'_>) -> Result<ClusterReply, Tabl
     publish(txn, &old_map, map)
 }
 
-/// Sets the number of node losses that stripes must survive, which determines the shape of new
-/// stripes. The balancer then rearranges the placement groups for that shape.
+/// Sets the number of node losses that stripes must survive, which determines how many shards new
+/// stripes have. The balancer then rearranges the placement groups to match.
 pub(super) fn set_node_losses(
     txn: &mut ClusterTxn<'_>,
     node_losses: u8,

@@ -51,7 +51,8 @@ use tenfour_placement::ClusterMap;
 use tenfour_types::limits::KEY_SLOTS;
 use tenfour_types::{ClusterId, CommandId, ConfigVersion, LeaseId, Level, MetaGroupId};
 
-/// Number of command ids whose replies are kept for deduplication.
+/// Number of recent commands whose replies are kept, so that a retried command is not applied
+/// twice.
 const RECORDED_REPLIES_MAX: u64 = 4096;
 
 /// Outcome of a cluster command.
@@ -63,8 +64,8 @@ pub struct ClusterOutcome {
     pub awaited_fence: u64,
 }
 
-/// Applies a command. A command with an id is applied at most once: a retry gets the original reply
-/// (the last 4,096 ids are kept).
+/// Applies a command to group 0's tables. A command with an id is applied at most once: a retry
+/// gets the original reply. Replies are kept for the last `RECORDED_REPLIES_MAX` ids.
 pub fn apply_cluster(
     table: &mut dyn TableMut,
     id: Option<CommandId>,
@@ -79,8 +80,8 @@ pub fn apply_cluster(
     let counters_before = txn.counters;
     let reply = txn.apply_command(command)?;
     if reply.is_err() {
-        // A rejection may be caused by an earlier change that has not reached every group yet, so
-        // the reply must wait for that change's fences.
+        // A rejection may be caused by an earlier change that has not reached every group yet. Hold
+        // the rejection back until it has, so that the caller can rely on that change.
         txn.wait_for_all_fences();
     }
     let outcome = ClusterOutcome {
@@ -103,19 +104,20 @@ pub struct ClusterOverview {
     /// `None` before bootstrap.
     pub cluster: Option<ClusterId>,
     pub index_groups: Vec<MetaGroupId>,
-    /// Live leases and their holders.
+    /// Active leases, each with its holder's name.
     pub leases: Vec<(LeaseId, String)>,
     /// Metadata groups that have not committed the newest fence.
     pub groups_with_pending_fences: Vec<MetaGroupId>,
     pub last_fence: u64,
     /// The last fence that each of metadata groups 1..n has committed.
     pub committed_fences: Vec<(MetaGroupId, u64)>,
-    /// Identifies this metadata state, so that nodes can detect a reset or restore.
+    /// A random id that changes when the metadata is reset or restored, so that storage nodes can
+    /// detect either.
     pub state_mark: Option<StateMark>,
     /// The cluster feature level, which determines the message and storage formats that may be
     /// used.
     pub level: Level,
-    /// Number of the last scrub request; 0 if there has been none.
+    /// Sequence number of the last scrub request; 0 if there has been none.
     pub last_scrub_request: u64,
     /// Cluster time in milliseconds since the Unix epoch; 0 if never set.
     pub time_ms: u64,
@@ -173,7 +175,7 @@ pub fn cluster_map(table: &dyn Table) -> Result<Arc<ClusterMap>, TableError> {
     Ok(Arc::new(map::load(table)?))
 }
 
-/// State for applying one command to the tables.
+/// Working state of group 0 while it applies one command to its tables.
 struct ClusterTxn<'a> {
     table: &'a mut dyn TableMut,
     counters: Counters,
@@ -399,7 +401,7 @@ impl<'a> ClusterTxn<'a> {
         Ok(Ok(ClusterSuccess::Lease(lease)))
     }
 
-    /// Returns the holder's live leases. Returns no leases for an empty holder name.
+    /// Returns the holder's active leases. An empty holder name matches no lease.
     fn leases_held_by(&self, holder: &str) -> Result<Vec<LeaseId>, TableError> {
         let mut leases = Vec::new();
         if !holder.is_empty() {
@@ -434,8 +436,8 @@ impl<'a> ClusterTxn<'a> {
         self.append_fence(&Fence::LeaseEnded(lease))
     }
 
-    /// Bumps the config version after a change to buckets or users, and sends it to every group in
-    /// a fence.
+    /// Increments the config version after a config change, and sends the new version to every
+    /// group in a fence.
     fn bump_config_version(&mut self) -> Result<(), TableError> {
         self.counters.config.0 += 1;
         self.log_changed_entries()?;

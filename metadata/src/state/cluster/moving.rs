@@ -1,5 +1,5 @@
-//! Moves of a metadata group between replicas. Only one group moves at a time, and a group cannot
-//! move while it is being split.
+//! Tracks the move of a metadata group from one replica to another. Only one group moves at a time,
+//! and a group cannot move while it is being split.
 
 use super::locations::{locations, save};
 use super::{ClusterTxn, splitting};
@@ -43,7 +43,8 @@ pub(super) fn start(
     save(txn, &locations)
 }
 
-/// Cancels the move in progress.
+/// Marks the move in progress as cancelled. The move ends when the group's voters are next
+/// recorded.
 pub(super) fn cancel(txn: &mut ClusterTxn<'_>) -> Result<ClusterReply, TableError> {
     let mut locations = locations(txn.table)?.unwrap_or_default();
     let Some(current_move) = &mut locations.current_move else {

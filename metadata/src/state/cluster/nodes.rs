@@ -7,10 +7,10 @@ use tenfour_metadata_client::api::cluster::{ClusterRejection, ClusterReply};
 use tenfour_placement::{Disk, DiskState, Node, NodeState, return_slots};
 use tenfour_types::{DiskId, NodeId};
 
-/// Registers a node and its disks. A node that is out stays out until an operator brings it back. A
-/// poisoned (failed) disk stays poisoned permanently, but the node's other disks are still
-/// registered. Once the cluster has placement groups, new disks get no slots until they are
-/// admitted, unless they replace lost disks.
+/// Registers a node and its disks. A node that is marked out stays out until an operator brings it
+/// back. A poisoned (failed) disk stays poisoned permanently, but the node's other disks are still
+/// registered. Once the cluster has placement groups, new disks get no placement group slots until
+/// they are admitted, unless they replace lost disks.
 pub(super) fn register(
     txn: &mut ClusterTxn<'_>,
     node_id: NodeId,
@@ -59,8 +59,8 @@ pub(super) fn register(
     }
     needs_rebalance |= !new_disks.is_empty();
     for (lost_disk, replacement_disk) in replaced::find_replacements(txn.table, &new_disks)? {
-        // If the lost disk was draining or held (awaiting admission), so is its replacement.
-        // Otherwise the replacement is admitted.
+        // If the lost disk was draining or held (awaiting admission), its replacement inherits that
+        // state. Otherwise the replacement is admitted immediately.
         let state = match map.disks.get(&lost_disk).map(|disk| disk.state) {
             Some(state @ (DiskState::Draining | DiskState::Held)) => state,
             _ => DiskState::Up,

@@ -15,8 +15,8 @@ use tenfour_types::limits::{
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(super) struct OwnerUsage {
     pub(super) buckets: u64,
-    /// Total size of the buckets' settings, not counting the first `BUCKET_ALLOWANCE_BYTES` of each
-    /// bucket.
+    /// Total size of the buckets' settings, counting for each bucket only the bytes beyond
+    /// `BUCKET_ALLOWANCE_BYTES`.
     settings_bytes: u64,
 }
 
@@ -40,8 +40,8 @@ pub(super) fn usage(table: &dyn Table, owner: &str) -> Result<OwnerUsage, TableE
     .unwrap_or_default())
 }
 
-/// Rejects a bucket's change from `old_usage` to `new_usage` if it increases the owner's usage
-/// beyond the limit.
+/// Rejects the change of one bucket's usage from `old_usage` to `new_usage` if it would raise the
+/// total size of the owner's bucket settings above the limit. Does not check the bucket count.
 pub(super) fn check(
     table: &dyn Table,
     owner: &str,

@@ -15,7 +15,9 @@ use tenfour_types::{DiskId, NodeId};
 /// configure.
 pub(super) const FIRST_ASSIGNED_ID: DiskId = DiskId(1_000_000);
 
-/// Returns the id for the replacement of a lost disk, allocating one if needed.
+/// Returns the id for the replacement of a lost disk, allocating one if needed. If the disk was
+/// already replaced, follows the chain of replacements and returns the id that replaces the newest
+/// disk.
 pub(super) fn assign_replacement_id(
     txn: &mut ClusterTxn<'_>,
     node: NodeId,

@@ -1,11 +1,11 @@
 //! Prepares the cluster configuration group (group 0) after a restore from a backup or from the
 //! last surviving replica, so that no id is allocated twice.
 //!
-//! The cluster kept running after the restored state was saved. It created leases, epochs, versions
-//! and disks that the restored state lacks. Their ids still appear in records on disk, and possibly
-//! in running processes. All counters therefore skip far past any value that may have been used,
-//! and all leases are ended. These changes propagate as ordinary fences, so the other metadata
-//! groups need no special handling.
+//! The cluster kept running after the restored state was saved. It created leases, epochs, config
+//! versions and disks that the restored state lacks. Their ids still appear in shard records on the
+//! data disks, and possibly in running processes. All counters therefore skip far past any value
+//! that may have been used, and all leases are ended. These changes propagate as ordinary fences,
+//! so the other metadata groups need no special handling.
 
 use super::{
     ClusterTxn, backups, for_each_row, last_scrub_request, locations, map, parse_key_number,
@@ -19,12 +19,12 @@ use tenfour_metadata_client::api::backup::BackupInfo;
 use tenfour_metadata_client::backup::UsedIds;
 use tenfour_types::{DiskId, Epoch, LeaseId, NodeId};
 
-/// Amount by which counters skip ahead: far more versions, epochs or buckets than can have been
-/// created since the backup.
+/// Amount by which counters skip ahead: far more config versions, epochs or buckets than can have
+/// been created since the backup.
 const ID_GAP: u64 = 1 << 32;
-/// Upper bound on the ids allocated per second. Counters are raised to at least the Unix time
-/// multiplied by this rate. If the same state is restored twice, the second restore thus starts
-/// above all ids allocated after the first.
+/// Upper bound on the ids allocated per second. Counters other than the backup number
+/// are raised to at least the Unix time multiplied by this rate. If the same state is restored
+/// twice, the second restore thus starts above all ids that were allocated after the first restore.
 const IDS_PER_SECOND: u64 = 1 << 16;
 /// Amount by which lease ids skip ahead. Smaller than `ID_GAP`, because stripe ids store only 48
 /// bits of a lease id.
@@ -62,8 +62,8 @@ pub fn prepare_restored_state(
         &stored_backups.last_started,
     )?;
 
-    // Remove the state mark, so that nodes detect the restore. The nodes then delete no shards
-    // based on this state until an operator confirms that the state is correct.
+    // Remove the state mark, so that storage nodes detect the restore. They then delete no shards
+    // on the basis of the restored metadata until an operator confirms that it is correct.
     table.remove(Space::State, &keys::state(tag::STATE_MARK));
     let mut txn = ClusterTxn::load(table)?;
     let mut leases = Vec::new();
@@ -74,8 +74,8 @@ pub fn prepare_restored_state(
     for lease in leases {
         txn.remove_lease(lease)?;
     }
-    // Cancel any split that is still copying, because its copies were lost with the replicas. A
-    // rejection only means that there is no such split.
+    // Cancel any metadata group split that is still in its copying phase, because its copies were
+    // lost with the replicas. A rejection only means that there is no such split.
     let _cancel_reply = splitting::cancel(&mut txn)?;
     locations::reset(&mut txn);
     let lease_counter = txn.counters.lease.max(used_ids.lease.0) + LEASE_GAP;
@@ -104,8 +104,8 @@ pub fn prepare_restored_state(
 }
 
 /// Records disk replacements made since the backup. The restored map has the lost disk but not its
-/// replacement. When the replacement registers, this record causes the lost disk to be poisoned and
-/// its slots to move.
+/// replacement. When the replacement registers, the row written here causes the lost disk to be
+/// poisoned and its placement group slots to move.
 ///
 /// A replacement is recorded only if the node has exactly one missing disk and one new disk.
 /// Otherwise the pairing is ambiguous, because a missing disk may just be temporarily absent.

@@ -13,9 +13,9 @@ use tenfour_metadata_client::api::index::Fence;
 use tenfour_types::limits::{BUCKET_SETTINGS_BYTES_MAX, MESSAGE_BYTES_MAX};
 use tenfour_types::{BucketId, Versioning};
 
-/// Maximum total size of all bucket, user and settings rows while the feature level is below 4,
-/// where the config must fit in one message. This is a backstop: the leader enforces a lower limit,
-/// but its check does not count commands in flight.
+/// Maximum total size of all bucket, user and settings rows below feature level 4. At those levels,
+/// the config must fit in one message. This is a backstop: the leader enforces a lower limit, but
+/// its check does not count commands in flight.
 const UNPAGED_CONFIG_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 8 * 7;
 
 pub(super) fn load(table: &dyn Table, bucket: BucketId) -> Result<BucketSettings, TableError> {

@@ -1,6 +1,6 @@
 //! Distributes bucket quotas to metadata groups 1..n. Each of those groups stores its own share.
-//! Group 0 stores only the revision of the last distribution, in order to reject distributions that
-//! are based on stale data.
+//! Group 0 stores only a revision number that each distribution increments, in order to reject a
+//! distribution that was computed from outdated shares.
 
 use super::{ClusterTxn, splitting};
 use crate::state::keys::{self, tag};
@@ -10,8 +10,8 @@ use tenfour_metadata_client::api::cluster::{ClusterRejection, ClusterReply, Clus
 use tenfour_metadata_client::api::index::{Fence, QuotaShare};
 use tenfour_types::{BucketId, MetaGroupId};
 
-/// Distributes the quota of an existing bucket, unless another distribution has happened since
-/// `revision`.
+/// Sends each group its share of an existing bucket's quota. Rejected if another distribution has
+/// happened since `revision`.
 pub(super) fn allocate(
     txn: &mut ClusterTxn<'_>,
     bucket: BucketId,

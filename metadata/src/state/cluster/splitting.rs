@@ -1,4 +1,5 @@
-//! The assignment of key slots to metadata groups, and the split in progress.
+//! The assignment of key slots (hash partitions of the object keys) to metadata groups, and the
+//! split in progress.
 //!
 //! One group is split at a time. While the replicas copy that group, the assignment is unchanged
 //! and the split can be cancelled. A single command then assigns half of the group's key slots to
@@ -100,8 +101,8 @@ pub fn splits(table: &dyn Table) -> Result<Splits, TableError> {
         rows::get(table, Space::State, &keys::fence_done(child))?;
     let phase = match split_fence {
         None => SplitPhase::Copying,
-        // The child has committed a fence after the split fence. This proves that a majority of its
-        // replicas have the child's complete initial state.
+        // The child has committed a fence that follows the split fence. This proves that a majority
+        // of the child's replicas have its complete initial state.
         Some(_) if child_committed_fence > split_fence => SplitPhase::Trimming,
         Some(_) => SplitPhase::Bootstrapping,
     };
@@ -181,7 +182,8 @@ fn cancellable_split(
     Ok(current_split(table)?.filter(|row| row.child == child && row.split_fence.is_none()))
 }
 
-/// Transfers half of the parent's key slots to the child.
+/// Transfers half of the parent's key slots to the child. Does nothing unless all of the parent's
+/// `voters` have a copy.
 pub(super) fn divide(
     txn: &mut ClusterTxn<'_>,
     child: MetaGroupId,
@@ -225,7 +227,8 @@ pub(super) fn divide(
     save(txn, &row)
 }
 
-/// Ends the split, once parent and child have each deleted the rows of the other's keys.
+/// Ends the split. Called once the parent and the child have each deleted the rows that now belong
+/// to the other.
 pub(super) fn finish(
     txn: &mut ClusterTxn<'_>,
     child: MetaGroupId,
@@ -237,7 +240,7 @@ pub(super) fn finish(
     Ok(Ok(ClusterSuccess::Done))
 }
 
-/// Cancels a split that has not divided the slots yet.
+/// Cancels a split that has not divided the key slots yet.
 pub(super) fn cancel(txn: &mut ClusterTxn<'_>) -> Result<ClusterReply, TableError> {
     let Some(row) = current_split(txn.table)?.filter(|row| row.split_fence.is_none()) else {
         return Ok(Err(ClusterRejection::NoSplitToCancel));

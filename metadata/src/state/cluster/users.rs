@@ -22,8 +22,9 @@ impl ClusterTxn<'_> {
         Ok(Ok(ClusterSuccess::Done))
     }
 
-    /// Rejects a user whose access key has an invalid length, or whose record is too large. An
-    /// existing user that violates these limits can still be changed, for example to disable it.
+    /// Rejects a user whose access key has an invalid length, or whose secret key and display name
+    /// are too large. An existing user that violates these limits can still be changed, for example
+    /// to disable it.
     pub(super) fn check_user(
         &self,
         user: &User,

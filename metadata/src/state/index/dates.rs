@@ -2,8 +2,8 @@
 //!
 //! Lifecycle and retention periods count from these timestamps, so a gateway with a slow clock
 //! would store objects that appear older than they are. Timestamps are therefore raised to at least
-//! the group's cluster time. Cluster time is unset if no bucket needs it, and timestamps are then
-//! left unchanged.
+//! the cluster time that this group last received. The cluster time is set only if some bucket
+//! needs it; while it is unset, timestamps are left unchanged.
 
 use crate::state::keys::{self, tag};
 use crate::state::rows;

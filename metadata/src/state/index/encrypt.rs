@@ -1,9 +1,9 @@
 //! Switches a plaintext object version to an encrypted copy of its data.
 //!
-//! Unlike repacking, encryption gives the manifest a new `version` and retires the old manifest, as
-//! an overwrite does. Readers look up segments by `version`, so a reader that opened the plaintext
-//! is never directed to ciphertext. The manifest's `version` is internal; the S3 version id does
-//! not change.
+//! Unlike repacking, encryption gives the manifest a new `version` and queues the old manifest for
+//! release, as an overwrite does. Readers look up an object's segments by the manifest's `version`,
+//! so a reader that opened the plaintext is never directed to ciphertext. That field is internal;
+//! the S3 version id does not change.
 
 use super::query::part_row;
 use super::versions::{self, FoundVersion};
@@ -53,7 +53,7 @@ pub(super) fn encrypt(
     new_row.manifest.version = command_id;
     match &mut new_row.manifest.body {
         Body::Extents(extents) => extents.clone_from(&encrypted_copy.extents),
-        // The old part rows belong to the retired manifest, so store the new rows under a new
+        // The old part rows are released with the old manifest, so store the new rows under a new
         // upload id.
         Body::Parts { upload, parts } => {
             for (part_ref, extents) in parts

@@ -1,8 +1,8 @@
 //! Outbox of event notifications. An event is written atomically with the change that causes it, so
 //! a crash cannot lose an event, and events are in commit order.
 //!
-//! Each event target has its own bounded backlog. If the backlog fills up, new events for that
-//! target are dropped and counted; other targets are unaffected.
+//! Each notification target (a destination for events) has its own bounded backlog. If the backlog
+//! fills up, new events for that target are dropped and counted; other targets are unaffected.
 
 use super::IndexTxn;
 use crate::state::keys::{self, tag};
@@ -21,13 +21,13 @@ const BACKLOG_EVENTS_MAX: u64 = 100_000;
 const EVENTS_REMOVED_PER_COMMAND_MAX: usize = 4096;
 /// Maximum number of events per response.
 const PAGE_EVENTS_MAX: usize = 500;
-/// Maximum length of a stored error message, in characters.
+/// Maximum length of the delivery error message stored for a target, in characters.
 const ERROR_CHARS_MAX: usize = 500;
 
 /// The event counter, and the backlog of each event target.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 struct EventOutbox {
-    /// The number of the next event.
+    /// Sequence number to assign to the next event.
     next_event_number: u64,
     backlogs: BTreeMap<String, Backlog>,
 }
@@ -79,8 +79,9 @@ pub(super) fn enqueue(
     outbox.save(txn)
 }
 
-/// Removes a target's delivered or abandoned events with numbers below `end_number`. Removes at
-/// most `EVENTS_REMOVED_PER_COMMAND_MAX` events, and leaves the rest for the next call.
+/// Removes a target's events with numbers below `end_number`. They were delivered, except for
+/// `dropped_numbers`, which the gateway gave up on. Removes at most
+/// `EVENTS_REMOVED_PER_COMMAND_MAX` events, and leaves the rest for the next call.
 pub(super) fn remove_events(
     txn: &mut IndexTxn<'_>,
     target: &str,
@@ -111,7 +112,8 @@ pub(super) fn remove_events(
             Ok(ScanControl::Continue)
         },
     )?;
-    // Count only the events removed now, so that a repeated command does not count them twice.
+    // Count a dropped event only if this command removes it, so that a repeated command does not
+    // count it twice.
     let dropped_keys: BTreeSet<Vec<u8>> = dropped_numbers
         .iter()
         .map(|number| keys::event(target, Some(*number)))

@@ -1,6 +1,6 @@
-//! Applies two kinds of command to a metadata group. A fence is a numbered configuration change
-//! from group 0; a watermark is a gateway's progress report. Neither ever moves the metadata
-//! group's state backwards.
+//! Applies fences and watermarks to a metadata group. A fence is a numbered configuration change
+//! from group 0. A watermark is a gateway's report of which of its commands, stripes and reads have
+//! finished. Neither ever moves the group's state backwards.
 
 use super::release::{advance_release_floor, queue_release};
 use super::{IndexTxn, dates, lease_row, malformed, pins, reject, slots, split, usage};
@@ -13,13 +13,13 @@ use tenfour_metadata_client::api::index::{
 use tenfour_types::{CommandId, ConfigVersion, Epoch, LeaseId};
 
 /// Maximum number of recorded replies that one watermark command deletes. The next watermark
-/// continues from there.
+/// command deletes the rest.
 const REPLIES_PRUNED_MAX: usize = 8192;
-/// Number of most recently ended leases whose replies are kept. A stalled gateway with an older
-/// ended lease can no longer learn the outcome of its commands.
+/// Number of most recently ended leases whose recorded replies are kept. If a stalled gateway's
+/// lease ended before these, the gateway can no longer learn the outcome of its commands.
 const ENDED_LEASES_MAX: usize = 64;
-/// Number of cluster map epochs whose shard reassignments are kept, for commits that were prepared
-/// under an older map.
+/// Number of cluster map epochs whose placement group slot moves are kept. They are needed to
+/// accept commits whose shards were written under an older map.
 const MOVE_EPOCHS_MAX: usize = 256;
 
 /// Applies a fence. Fences must arrive in order and without gaps; duplicates are ignored.
@@ -151,7 +151,7 @@ pub(super) fn advance_watermark(
             .commands_below
             .max(new_watermark.commands_below),
         stripes_below: old_watermark.stripes_below.max(new_watermark.stripes_below),
-        // Cap the value, because no read can be ahead of the current log index.
+        // Cap the reported value, because no read can have used a log index beyond the current one.
         reads_below: old_watermark
             .reads_below
             .max(new_watermark.reads_below.min(txn.log_index)),
@@ -164,8 +164,8 @@ pub(super) fn advance_watermark(
     Ok(Ok(IndexDone::Done))
 }
 
-/// Deletes the recorded replies below the watermark, and stores the progress in `row`. Returns
-/// whether `row` changed.
+/// Deletes the lease's recorded replies with sequence numbers below the watermark, and stores the
+/// progress in `row`. Returns whether `row` changed.
 fn prune_replies(
     txn: &mut IndexTxn<'_>,
     lease: LeaseId,
@@ -197,9 +197,10 @@ fn prune_replies(
     Ok(true)
 }
 
-/// Ends a lease. Its commits are rejected from now on, and its reads no longer delay the release of
-/// overwritten or deleted data. Its replies are kept for a while, so that retries of earlier
-/// commands still get their original outcome.
+/// Ends a lease. Commits under this lease are rejected from now on, and its holder's reads no
+/// longer delay the release of overwritten or deleted data. Its recorded replies are kept until
+/// `ENDED_LEASES_MAX` more leases have ended, so that retries of earlier commands still get their
+/// original outcome.
 fn end_lease(txn: &mut IndexTxn<'_>, fence_number: u64, lease: LeaseId) -> Result<(), TableError> {
     let mut leases = rows::leases(txn.table)?;
     let Some(row) = leases

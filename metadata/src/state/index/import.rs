@@ -1,5 +1,5 @@
-//! The commands and queries of imports: adding and clearing [tombstones](super::tombstones), the
-//! state of keys, and progress.
+//! Commands and queries used while importing a bucket from another store: adding and clearing
+//! [tombstones](super::tombstones), querying the import state of keys, and recording progress.
 
 use super::tombstones::{self, Tombstone};
 use super::versions::{self, ObjectPath};
@@ -30,7 +30,8 @@ pub(super) fn add_tombstone(
     Ok(Ok(IndexDone::Done))
 }
 
-/// Removes the progress, and a batch of tombstones.
+/// Removes the bucket's import progress and one batch of its tombstones. The reply's `existed` is
+/// set if any tombstones were removed.
 pub(super) fn clear(table: &mut dyn TableMut, bucket: BucketId) -> Result<IndexReply, TableError> {
     if !keys::is_valid_bucket_id(bucket) {
         return Ok(Err(malformed("invalid bucket id")));
@@ -97,7 +98,8 @@ pub(super) fn record_progress(
     bucket: BucketId,
     progress: &ImportProgress,
 ) -> Result<IndexReply, TableError> {
-    // A gateway that has lost the job may still send a checkpoint after another has finished it.
+    // Ignore stale progress: a gateway that no longer runs the import may still send a checkpoint
+    // after another gateway has finished the pass.
     let position = |progress: &ImportProgress| (progress.pass, progress.copied.is_done);
     if load_progress(table, bucket)?
         .is_none_or(|recorded| position(&recorded) <= position(progress))

@@ -1,5 +1,5 @@
-//! Inserts a committed version into its key's history. A client's write becomes the newest version.
-//! A copy from another store is positioned according to its version id.
+//! Inserts a committed object version into its key's history. A client's write becomes the newest
+//! version. A version copied from another store is inserted in version id order.
 
 use super::versions::{self, FoundVersion, ObjectPath, PriorVersions};
 use super::{IndexTxn, reject, tombstones};
@@ -10,13 +10,13 @@ use tenfour_types::{Attributes, CommandId, Manifest, VersionId};
 
 #[derive(Clone, Copy)]
 pub(super) enum Insertion<'a> {
-    /// A client's write, which gets a new id.
+    /// A client's write, which gets a new version id.
     Newest(&'a NewVersion),
-    /// A copy that keeps the id in these attributes.
+    /// A version copied from another store, which keeps the version id in these attributes.
     Placed(&'a Attributes),
 }
 
-/// An insertion that can no longer be rejected, with the versions that it affects.
+/// An insertion that has passed validation, with the existing versions that it affects.
 #[allow(clippy::large_enum_variant)] // It lives on the stack for one command.
 pub(super) enum CheckedInsertion<'a> {
     Newest(&'a NewVersion, PriorVersions),
@@ -58,7 +58,8 @@ impl<'a> Insertion<'a> {
 }
 
 impl CheckedInsertion<'_> {
-    /// Usage of the version that the new one replaces.
+    /// Returns the storage usage of the object version that this insertion replaces, or zero if it
+    /// replaces none.
     pub(super) fn replaced_usage(&self) -> Usage {
         match self {
             Self::Newest(_, prior_versions) => prior_versions.replaced_usage(),
@@ -106,8 +107,8 @@ fn insert_in_id_order(
 ) -> Result<(), TableError> {
     match versions::find(txn.table, object, None)? {
         Some(newest) if newest.row.attributes.id > row.attributes.id => {
-            // If the sender does not know when the version was replaced, assume the latest possible
-            // time, so that lifecycle rules do not expire it early.
+            // If the sender does not know when the copied version became noncurrent, assume the
+            // latest possible time, so that lifecycle rules do not expire it early.
             if row.attributes.replaced_ms == 0 {
                 row.attributes.replaced_ms = newest.row.manifest.modified_ms;
             }

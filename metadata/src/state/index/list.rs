@@ -72,8 +72,8 @@ pub(super) fn list(table: &dyn Table, request: &ListRequest) -> Result<ListPage,
 
 /// Returns the row key at which the scan starts: the request's prefix for the first page, and
 /// otherwise the key just past the previous page's last entry. If `request.after` falls under a
-/// common prefix, all keys with that prefix are skipped, because the common prefix itself does not
-/// sort after `request.after`.
+/// common prefix, all keys with that prefix are skipped: they would roll up into that common
+/// prefix, which sorts at or before `request.after`.
 fn start_key(request: &ListRequest, delimiter: Option<&str>, key_prefix: &[u8]) -> Vec<u8> {
     let Some(start_after) = &request.after else {
         return key_prefix.to_vec();

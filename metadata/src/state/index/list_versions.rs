@@ -2,8 +2,8 @@
 //! order, newest first within a key.
 //!
 //! There is one cursor for current versions and one for noncurrent versions. Each cursor seeks once
-//! per page, and once more per common prefix. The versions under a common prefix are skipped,
-//! except for a few that were read ahead.
+//! per page, and once more per common prefix. The versions under a common prefix are skipped
+//! without being read, except for a few that were already read ahead.
 
 use super::list::common_prefix;
 use super::slots::{self, KeySlotMap};
@@ -22,8 +22,8 @@ use tenfour_types::{Attributes, ObjectKey, VersionId, VersionRef};
 /// can be long.
 const PAGE_BYTES_MAX: usize = 1 << 20;
 /// Initial number of rows to read ahead when listing with a delimiter. The number is small, because
-/// rows under a common prefix are discarded. The readahead grows with each batch, and is reset at
-/// each common prefix.
+/// rows under a common prefix are discarded. The readahead is multiplied by this number after each
+/// batch, and is reset at each common prefix.
 const INITIAL_READAHEAD: usize = 4;
 
 pub(super) fn list(
@@ -111,7 +111,7 @@ struct ListedVersion {
 
 /// Iterates in order over either current or noncurrent versions, with readahead.
 struct VersionCursor {
-    /// Prefix shared by all row keys.
+    /// Prefix of the row keys that this cursor visits.
     key_prefix: Vec<u8>,
     start_key: Vec<u8>,
     buffered_rows: VecDeque<ListedVersion>,
@@ -207,7 +207,8 @@ struct MergingCursor<'a> {
     current_cursor: VersionCursor,
     noncurrent_cursor: VersionCursor,
     /// The object key at which the previous page ended, and the id of that key's newest version.
-    /// `None` if the key no longer has versions.
+    /// Used to compute `is_latest` for the key's remaining versions. `None` if the page does not
+    /// start within a key's versions.
     resume_point: Option<(String, VersionId)>,
     /// The key slots that this group owns, for skipping rows that a split has assigned to another
     /// group.

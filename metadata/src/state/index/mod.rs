@@ -5,21 +5,22 @@
 //! and user configuration. The command is then run. Its reply is recorded under its id, atomically
 //! with its changes, so that a retry gets the same reply and changes nothing.
 //!
-//! **Which rejections are recorded.** A rejection is recorded if a later state could turn it into a
-//! success: a failed precondition, a missing upload, or a closed bucket (which may be reopened).
-//! Without the record, a delayed duplicate of the command could succeed after the sender was told
-//! that it had failed.
+//! **Which rejections are recorded.** A rejection is recorded if the same command could succeed
+//! later: a failed precondition, a missing upload, or a closed bucket (which may be reopened).
+//! Otherwise, a delayed duplicate of the command could succeed after the sender was told that it
+//! had failed.
 //!
-//! Permanent rejections are not recorded, since the same envelope is always rejected again:
-//! `StaleConfig` (config versions only increase), `LeaseEnded` (an ended lease is never revived),
-//! `BelowWatermark` and `StaleEpoch`. The sender retries such commands under a new id. `KeyMoved`
-//! is not recorded either: the same command is resent to the group that now owns the key.
+//! Permanent rejections are not recorded, since a duplicate of the command is always rejected
+//! again: `StaleConfig` (config versions only increase), `LeaseEnded` (an ended lease is never
+//! revived), `BelowWatermark` and `StaleEpoch`. The sender retries such commands under a new id.
+//! `KeyMoved` is not recorded either: the same command is resent to the group that now owns the
+//! key.
 //!
 //! Internal commands need no recorded reply, because repeating them is harmless:
 //!
 //! - Fences (changes propagated from the cluster configuration group), watermarks and lifecycle
 //!   progress only move forward.
-//! - Repair clears overrides by compare-and-swap.
+//! - Repair clears shard location overrides by compare-and-swap.
 //! - The backfills of the stripe index and of bucket usage resume from their stored position.
 //! - An event acknowledgement removes the events below a given number.
 //! - A change to a replication task names the revision or attempt that it applies to.
@@ -79,8 +80,9 @@ use tenfour_metadata_client::api::index::{IndexCommand, IndexRejection, IndexRep
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{Body, BucketId, CommandId, ConfigVersion, LeaseId, MetaGroupId, ObjectKey};
 
-/// Records which group the tables belong to. Must be called before anything is applied. Every
-/// replica does this locally, with the same result.
+/// Records which metadata group the tables belong to. Must be called before any log entry is
+/// applied. This write does not go through Raft: every replica does it locally, with the same
+/// result.
 pub fn init_index(table: &mut dyn TableMut, group: MetaGroupId) -> Result<(), TableError> {
     let head = GroupHead::load(table)?;
     if head == GroupHead::default() {
@@ -96,7 +98,7 @@ pub fn init_index(table: &mut dyn TableMut, group: MetaGroupId) -> Result<(), Ta
 }
 
 /// Applies one command of the log entry at `log_index`. If an entry holds several commands, call
-/// this for each of them, in order, on the same overlay.
+/// this for each of them, in order, with the same `table` overlay.
 pub fn apply_index(
     table: &mut dyn TableMut,
     log_index: u64,
@@ -173,7 +175,8 @@ pub fn apply_index(
         ),
         IndexCommand::CountShapes { limit } => shapes::count_next(table, *limit),
         IndexCommand::RecordLifecycle(progress) => lifecycle::record_progress(table, progress),
-        // A delayed duplicate must not remove the tombstones of a later import.
+        // Check the config version, so that a delayed duplicate of this command cannot remove the
+        // tombstones of a later import.
         IndexCommand::ClearImport { .. } if envelope.config < head.config => {
             Ok(Err(IndexRejection::StaleConfig {
                 current: head.config,
@@ -243,7 +246,7 @@ pub fn last_fence(table: &dyn Table) -> Result<u64, TableError> {
     Ok(GroupHead::load(table)?.last_fence)
 }
 
-/// State for applying one command to the tables.
+/// Working state of an object metadata group while it applies one command to its tables.
 struct IndexTxn<'a> {
     table: &'a mut dyn TableMut,
     head: GroupHead,
@@ -537,8 +540,8 @@ fn apply_client_command(
     }
 }
 
-/// Rejects a command if its key belongs to another group, or if its bucket is being deleted or is
-/// gone.
+/// Rejects a command if its object key belongs to another metadata group, or if its bucket is being
+/// deleted or has been deleted.
 fn check_bucket_and_key(
     txn: &IndexTxn<'_>,
     (bucket, key): (BucketId, &ObjectKey),
@@ -548,8 +551,8 @@ fn check_bucket_and_key(
     }
     let owns_key = |slots: slots::KeySlotMap| slots.owns_key(bucket, key.as_str());
     if !slots::KeySlotMap::load(txn.table, txn.head.group)?.is_none_or(owns_key) {
-        // Older releases cannot decode `KeyMoved`, so return it only after a split. That is safe,
-        // because no group is split while an older release is running.
+        // Older releases cannot decode `KeyMoved`, so return it only after a split. A split implies
+        // that no older release is running.
         let was_split = slots::last_split_version(txn.table)? > ConfigVersion(0);
         let rejection = if was_split {
             IndexRejection::KeyMoved

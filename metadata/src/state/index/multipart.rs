@@ -1,10 +1,11 @@
 //! Multipart uploads. Parts are committed as they arrive, and CompleteMultipartUpload atomically
 //! turns an ordered list of parts into the object.
 //!
-//! After completion, the parts stay in their own table, and the object's manifest references them
-//! by number and version. The record of a completed upload is kept until the object has been
-//! deleted and its data released. A repeated completion therefore gets the original reply, even
-//! under a new command id (as when a client retries after a lost response).
+//! After completion, the parts stay in their own table. The object's manifest references each part
+//! by its number and its `version` (the id of the command that stored the part). A row for the
+//! completed upload is kept until the object has been deleted and its data released. A repeated
+//! completion therefore gets the original reply, even under a new command id (as when a client
+//! retries after a lost response).
 
 use super::insertion::Insertion;
 use super::object::CurrentObject;

@@ -92,7 +92,7 @@ pub(super) fn delete(
     Ok(Ok(IndexDone::Deleted { existed }))
 }
 
-/// The object's state before a command.
+/// The current version of an object key, if any, as it is before a command is applied.
 pub(super) struct CurrentObject {
     row_key: Vec<u8>,
     attributes: Attributes,

@@ -1,9 +1,10 @@
-//! Reports the state of stripes, so that nodes can tell whether their shards are still needed.
+//! Reports the state of stripes, so that storage nodes can tell whether their shards are still
+//! needed.
 //!
 //! Invariant: [`StripeState::Garbage`] is final. A stripe is reported as garbage only if it has no
-//! row and can never be committed. That is the case if its lease has ended, or if its number is
-//! below the lease's watermark (see `stripes::check`). A stripe that is unknown to this metadata
-//! group is never reported as garbage.
+//! row and can never be committed: the lease under which it was written has ended, or its `counter`
+//! is below that lease's watermark (see `stripes::check`). A stripe is never reported as garbage if
+//! its id names an unrelated metadata group, or a lease newer than any that this group knows.
 //!
 //! After a split, each group's result covers only its own keys. A stripe is then garbage only if
 //! its original group and all of that group's descendants report it as garbage.

@@ -2,16 +2,18 @@
 //! If the shard is stored on another disk, an override records that disk. This module lists the
 //! stripes that have overrides, and clears an override once repair has moved the shard home.
 //!
-//! Invariant: a stripe has a marker key (`keys::overridden`) if and only if it has overrides, so
+//! Invariant: a stripe has an index entry (`keys::overridden`) if and only if it has overrides, so
 //! these few stripes can be found without a full scan. (A stripe row written by an older release
-//! has no marker until the row next changes.)
+//! has no such entry until the row next changes.)
 //!
 //! An override is cleared by compare-and-swap, under two conditions. First, the override must still
-//! be the one that repair saw. Second, the shard's slot must not have moved since the map epoch in
-//! the command, so that the shard's home is still the disk on which repair stored it.
+//! be the one that repair saw. Second, the shard's placement group slot must not have been
+//! reassigned since the map epoch in the command, so that the shard's home is still the disk on
+//! which repair stored it.
 //!
-//! If the slot has moved, the override stays. Repair of the new home starts only after this
-//! metadata group has committed the move, so that later repair will still find the override.
+//! If the slot has been reassigned, the override stays. The repair that fills the new home disk
+//! starts only after this metadata group has committed the reassignment, so it will still find the
+//! override.
 
 use super::{IndexTxn, malformed, secondary_index, stripes};
 use crate::state::keys::{self, tag};
@@ -64,9 +66,9 @@ pub(super) fn clear(
     Ok(Ok(IndexDone::Done))
 }
 
-/// Points overrides at new disks, for shards that moved but are still not on their home disk. Skips
-/// an override if its new disk is closed to new shards, or if the override has changed or been
-/// cleared in the meantime.
+/// Updates the overrides of shards that were moved to another disk that is not their home either.
+/// Skips an override if the new disk is closed to new shards, or if the override has changed or
+/// been cleared in the meantime.
 pub(super) fn relocate_overrides(
     txn: &mut IndexTxn<'_>,
     shards: &[(DisplacedShard, DiskId)],

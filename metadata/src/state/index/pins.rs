@@ -1,9 +1,11 @@
-//! Pins, which keep one replaced version readable for an object handle after the release floor has
-//! passed it.
+//! Pins. A pin keeps an overwritten or deleted (*replaced*) object version readable for an open
+//! object handle, even after the release floor (the log index up to which replaced data may be
+//! freed) has passed it.
 //!
 //! The first pin sets the version's `replaced_at_index` to [`PINNED`], so the release queue skips
-//! it. When the last pin is removed, the version is queued again as if it had just been replaced.
-//! A pin's id is that of the command that added it, and the pin ends with that command's lease.
+//! the version. When the last pin is removed, the version is queued again as if it had just been
+//! replaced. A pin's id is the id of the command that added it, and the pin is removed when that
+//! command's lease ends.
 
 use super::{IndexTxn, check_bucket_and_key, lease_row, slots};
 use crate::state::keys::{self, tag};
@@ -12,7 +14,8 @@ use crate::table::{ScanControl, Space, Table, TableError};
 use tenfour_metadata_client::api::index::{IndexDone, IndexRejection, IndexReply};
 use tenfour_types::{BucketId, CommandId, ObjectKey};
 
-/// The `replaced_at_index` of a version that has pins. No release floor reaches it.
+/// The `replaced_at_index` of a pinned version. It is above any release floor, so the version is
+/// never freed.
 const PINNED: u64 = u64::MAX;
 
 pub(super) fn pin(
@@ -56,8 +59,9 @@ pub(super) fn exist(table: &dyn Table) -> Result<bool, TableError> {
     has_row_with_prefix(table, &keys::state(tag::PIN))
 }
 
-/// Removes the pins whose lease has ended, and those whose key a split has moved to another group.
-/// Examines up to `row_budget` pins from the row key `start` on, and returns the key of the next.
+/// Removes the pins whose lease has ended, and those whose object key a split has moved to another
+/// group. Examines up to `row_budget` pins, beginning at the row key `start`. Returns the row key
+/// at which to continue, or `None` if no pins remain to be examined.
 pub(super) fn remove_stale(
     txn: &mut IndexTxn<'_>,
     start: &[u8],
@@ -100,7 +104,8 @@ fn remove(txn: &mut IndexTxn<'_>, version: CommandId, pin_id: CommandId) -> Resu
     };
     let log_index = txn.log_index;
     set_replaced_at(txn, version, row, log_index)?;
-    // Not `queue_release`, which also works on the queue: the caller may be doing that already.
+    // Write the queue row directly. `queue_release` also frees queued items, and this function may
+    // have been called while an item is being freed.
     let queue_row = ReleaseQueueRow {
         item: ReleaseItem::Version(version),
         freed_count: 0,

@@ -254,7 +254,8 @@ fn query_object(
     row.map(|row| object_view(table, row, range)).transpose()
 }
 
-/// Looks up the current versions of the first keys, as many as fit in a response.
+/// Looks up the current version of each key in `reads`, in order, and stops when the response is
+/// full.
 fn query_objects(
     table: &dyn Table,
     bucket: BucketId,
@@ -374,7 +375,8 @@ fn find_manifest(
 ) -> Result<Option<Manifest>, TableError> {
     let current_row = VersionRow::get(table, &keys::object(bucket, key.as_str()))?;
     let find_noncurrent = || match version_id {
-        // The read may have started before versioning was enabled on the bucket.
+        // The query has no version id, so the read started before versioning was enabled on the
+        // bucket. Its version is then the null version.
         None => {
             let null_version = versions::find(table, (bucket, key), Some(VersionRef::Null))?;
             Ok(null_version.map(|found_version| found_version.row))
@@ -453,7 +455,7 @@ fn segments_in_range(
     collect_segments(table, manifest, range, &mut None)
 }
 
-/// Like `segments_in_range`. `last_row` caches the stripe row that was read last.
+/// Like `segments_in_range`. `last_row` caches the most recently read stripe row between calls.
 fn collect_segments(
     table: &dyn Table,
     manifest: &Manifest,
@@ -566,7 +568,7 @@ fn list_uploads(
             }
             let mut view = upload_view(key, value)?;
             // Drop the headers that listings do not show: with them, a page could exceed the
-            // message size.
+            // maximum message size.
             view.headers.0.retain(|(name, value)| {
                 name == STORAGE_CLASS_HEADER
                     || (name == ACL_HEADER && value.len() <= LISTED_ACL_BYTES_MAX)

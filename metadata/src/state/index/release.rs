@@ -4,8 +4,8 @@
 //! their reads in watermark commands.
 //!
 //! Each command does a bounded amount of this work, and later commands continue it. Whenever a
-//! command queues an item for release, it also frees a few rows, slightly more than a typical item
-//! holds. Thus the queue cannot grow without bound between watermarks.
+//! command queues an item for release, it also frees a few rows of older items: slightly more rows
+//! than a typical item has. Thus the queue cannot grow without bound between watermarks.
 
 use super::{IndexTxn, pins, stripes};
 use crate::state::keys::{self, tag, upload_tag};
@@ -14,13 +14,14 @@ use crate::table::{ScanControl, Space, Table, TableError};
 use tenfour_metadata_client::api::index::PendingRelease;
 use tenfour_types::{Body, CommandId, Extent, LeaseId, UploadId};
 
-/// Maximum number of rows freed by each fence or watermark command. A part is always freed as a
-/// whole, which may exceed this limit.
+/// Maximum number of rows freed by each fence or watermark command. A multipart part is always
+/// freed as a whole, which may exceed this limit.
 const ROWS_FREED_PER_WATERMARK: usize = 256;
 /// Maximum number of rows freed each time a command queues an item for release.
 const ROWS_FREED_PER_QUEUED_ITEM: usize = 4;
 
-/// Queues an item for release. `ordinal` distinguishes several items of one command.
+/// Queues an item for release, and frees a few rows of items that are already releasable. `ordinal`
+/// distinguishes several items that one command queues.
 pub(super) fn queue_release(
     txn: &mut IndexTxn<'_>,
     command_id: CommandId,
@@ -41,7 +42,7 @@ pub(super) fn queue_release(
 }
 
 /// Recomputes the release floor (the log index up to which replaced data may be freed), and frees a
-/// batch of rows. Called after a watermark advances or a lease ends.
+/// batch of rows. Called after every fence and watermark command.
 pub(super) fn advance_release_floor(txn: &mut IndexTxn<'_>) -> Result<(), TableError> {
     let leases = rows::leases(txn.table)?;
     let live_leases = leases
@@ -83,7 +84,8 @@ fn free_releasable(txn: &mut IndexTxn<'_>, mut row_budget: usize) -> Result<(), 
     Ok(())
 }
 
-/// Returns the oldest queued item, if its log index is at or below the release floor.
+/// Returns the row key, log index and row of the oldest queued item, if that index is at or below
+/// the release floor.
 fn next_releasable(
     txn: &IndexTxn<'_>,
 ) -> Result<Option<(Vec<u8>, u64, ReleaseQueueRow)>, TableError> {
@@ -102,7 +104,8 @@ fn next_releasable(
     Ok(next_item)
 }
 
-/// Returns the oldest item that is still queued for release.
+/// Returns the log index of the oldest item that is still queued for release, and whether it can be
+/// freed yet.
 pub(super) fn oldest_pending(table: &dyn Table) -> Result<Option<PendingRelease>, TableError> {
     let (head, mut oldest_index) = (GroupHead::load(table)?, None);
     table.scan(
@@ -168,7 +171,8 @@ fn free_version(
     else {
         return Ok(None);
     };
-    // The version was pinned after it was queued. Removing its last pin queues it again.
+    // The version was pinned after it was queued, so drop it from the queue. Removing its last pin
+    // queues it again.
     if replaced_at_index > txn.head.release_floor {
         *row_budget = row_budget.saturating_sub(1);
         return Ok(None);
@@ -241,7 +245,8 @@ fn free_upload(
     Ok(if *row_budget == 0 { Some(0) } else { None })
 }
 
-/// Frees a whole part regardless of the budget, since a part has at most a few hundred extents.
+/// Frees a whole part even if that exceeds `row_budget`, since a part has at most a few hundred
+/// extents.
 fn free_part(txn: &mut IndexTxn<'_>, key: &[u8], row_budget: &mut usize) -> Result<(), TableError> {
     let part: Option<tenfour_metadata_client::api::index::Part> =
         rows::get(txn.table, Space::Parts, key)?;
@@ -266,8 +271,8 @@ fn free_lease(
     Ok(resume_position)
 }
 
-/// Removes up to `row_budget` rows whose keys begin with `prefix`. Returns `Some` if more may
-/// remain.
+/// Removes up to `row_budget` rows whose keys begin with `prefix`. Returns `Some(0)` if more rows
+/// may remain, and `None` otherwise.
 fn free_rows(
     txn: &mut IndexTxn<'_>,
     space: Space,

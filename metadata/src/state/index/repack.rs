@@ -1,5 +1,6 @@
-//! Repacking of small objects: finds objects that would be better stored in a shared stripe, and
-//! points them at new extents. Clients see no change.
+//! Repacking of small objects: finds objects that would be stored more efficiently in a stripe
+//! shared with other objects, and switches their manifests to the rewritten data. Clients see no
+//! change.
 
 use super::release::queue_release;
 use super::versions::{self, FoundVersion};
@@ -17,7 +18,7 @@ use tenfour_types::{
 
 /// Maximum number of rows scanned per query.
 const SCANNED_ROWS_MAX: u32 = 1000;
-/// An object that spans more shards than this is repacked.
+/// A small object that spans more shards than this is repacked.
 const SHARDS_PER_OBJECT_MAX: u32 = 2;
 /// A well-packed object uses at most this multiple of its size on disk, plus `DISK_BYTES_SLACK`.
 const SPACE_AMPLIFICATION_MAX: u64 = 3;
@@ -86,18 +87,21 @@ pub(super) fn find_candidates(
     Ok(page)
 }
 
-/// Whether the object spans too many shards, or accounts for too much disk space (in proportion to
-/// the stripe's live bytes). Both are measured as if the stripe had the full 10+4 shape, for two
-/// reasons. A shortened stripe reduces the waste of a lone object but does not remove it. And
-/// repacking cannot reduce a small cluster's higher parity overhead.
+/// Whether the object spans too many shards, or its share of the stripe's disk space is too large.
+/// Its share is its fraction of the stripe's live bytes.
+///
+/// Both are measured as if the stripe had the full 10+4 shards, even if it is shortened (has fewer
+/// shards), for two reasons. First, an object that is alone in a shortened stripe wastes less
+/// space, but is still worth repacking. Second, repacking cannot reduce the higher parity overhead
+/// of a small cluster's stripes.
 fn is_poorly_packed(
     Extent { offset, bytes, .. }: &Extent,
     row: &StripeRow,
     object_bytes_max: u32,
 ) -> bool {
     let data_bytes = row.data_bytes as usize;
-    // If the actual shards are large enough for any small object, use their size: repacking could
-    // not make the object span fewer shards.
+    // If the stripe's actual shards are as large as the largest small object, use their size
+    // instead of the 10+4 size: repacking could not make the object span fewer shards.
     let shard_bytes = match row.shard_bytes() {
         shard_bytes if shard_bytes >= object_bytes_max as usize => shard_bytes,
         _ => Shape::FULL.shard_bytes(data_bytes),

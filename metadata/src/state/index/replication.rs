@@ -1,8 +1,10 @@
-//! The replication queue. A version is queued atomically with the change that needs replicating,
-//! and the queue has no size limit, so nothing is lost however long the destination is unavailable.
+//! The queue for bucket replication. An object version is queued atomically with the change that
+//! needs replicating. The queue has no size limit, so nothing is lost however long the destination
+//! is unavailable.
 //!
-//! Invariant: a version has a pending or failed task exactly if its manifest has the status
-//! `PENDING` or `FAILED`. A version without a status has no rows here, and costs no lookup.
+//! Invariant: a version has a pending or failed task if and only if its manifest has the
+//! replication status `PENDING` or `FAILED`. A version without a replication status has no rows in
+//! the queue, so no lookup is needed for it.
 
 pub(super) use super::replication_queue::{list_backlogs, list_tasks};
 
@@ -86,7 +88,7 @@ fn change_task(
             attempt,
         } => {
             let is_current_revision = revision.as_ref().is_none_or(has_revision);
-            // A retransmitted claim finds its own attempt.
+            // Also accept a retransmitted claim: the task then already holds this claim's attempt.
             let can_claim = |task: &Task| {
                 (is_current_revision && task.attempt == *expected)
                     || task.attempt.as_ref() == Some(attempt)
@@ -108,8 +110,9 @@ fn change_task(
                 queue::take_any(txn.table, task_id)?;
                 ReplicationStatus::Completed
             } else {
-                // The worker has sent outdated attributes, possibly after another worker sent the
-                // current ones.
+                // The task changed after the worker read it, so the worker sent outdated attributes
+                // to the destination. They may have overwritten current ones that another worker
+                // sent, so queue the version again.
                 enqueue(txn, object, &mut row, *now_ms)?;
                 ReplicationStatus::Pending
             }
@@ -143,9 +146,9 @@ fn change_task(
     Ok(Ok(IndexDone::Done))
 }
 
-/// Queues the next batch of existing versions, including completed ones, which the destination may
-/// have lost. Scans in version listing order, so a version keeps its position if it becomes current
-/// or noncurrent during the scan.
+/// Queues the next batch of existing versions. This includes versions that were already replicated,
+/// since the destination may have lost them. Scans in version listing order, so a version keeps its
+/// position if it becomes current or noncurrent during the scan.
 fn scan_batch(
     txn: &mut IndexTxn<'_>,
     bucket: BucketId,
@@ -214,7 +217,7 @@ fn discard_batch(txn: &mut IndexTxn<'_>, bucket: BucketId) -> Result<(), TableEr
     Ok(())
 }
 
-/// Removes a version's task, although the destination may lack the version.
+/// Removes a version's replication task, even if the version has not reached the destination.
 fn cancel_task(
     txn: &mut IndexTxn<'_>,
     object: (BucketId, &ObjectKey),
@@ -229,7 +232,8 @@ fn cancel_task(
     else {
         return Ok(());
     };
-    // Keep track of an existing replica, so that a later configuration does not duplicate it.
+    // If the destination already has a copy, mark the version as completed, so that a later
+    // replication configuration does not create a duplicate.
     if queue::replica_id(txn.table, task_id)?.is_some() {
         ReplicationStatus::Completed.write_to(&mut row.manifest.headers);
     } else {

@@ -1,5 +1,5 @@
-//! Updates the replication queue when a version is added, changed or removed. The queue's invariant
-//! and its commands are in [`super::replication`].
+//! Updates the replication queue when an object version is added, changed or removed. The queue's
+//! invariant and its commands are in [`super::replication`].
 
 use super::IndexTxn;
 use super::dates::cluster_time;
@@ -22,8 +22,8 @@ pub(super) fn on_version_added(
     queue::insert(txn.table, bucket, TaskState::Pending, &task)
 }
 
-/// Queues a replicated version again after its tags, retention or legal hold have changed. The
-/// caller stores `row`.
+/// Queues a version for replication again after its tags, retention or legal hold have changed.
+/// Updates the replication status in `row`; the caller must write `row` to the table.
 pub(super) fn on_attributes_changed(
     txn: &mut IndexTxn<'_>,
     object: (BucketId, &ObjectKey),
@@ -39,14 +39,15 @@ pub(super) fn on_attributes_changed(
     enqueue(txn, object, row, now_ms)
 }
 
-/// Returns the later of the version's modification time and the cluster time. The cluster time lags
-/// by up to half a minute, so a new version gets its modification time.
+/// Approximates the time of the current change: returns the later of the version's modification
+/// time and the cluster time. The cluster time lags by up to half a minute, so for a new version
+/// the result is its modification time.
 fn change_time_ms(txn: &IndexTxn<'_>, row: &VersionRow) -> Result<u64, TableError> {
     Ok(cluster_time(txn.table)?.max(row.manifest.modified_ms))
 }
 
-/// Removes the task and the replica id of a version that was deleted, or that belongs to another
-/// group after a split.
+/// Removes a version's replication task and its recorded version id at the destination. Called when
+/// the version is deleted, or when a split has moved it to another group.
 pub(super) fn on_version_removed(
     txn: &mut IndexTxn<'_>,
     (bucket, key): (BucketId, &str),
@@ -69,7 +70,8 @@ pub(super) fn is_outstanding(manifest: &Manifest) -> bool {
     )
 }
 
-/// Whether the version is a replication source, and so may have rows in the queue.
+/// Whether the version is replicated from this cluster, and so may have rows in the queue. False
+/// for a version that was itself received by replication.
 pub(super) fn is_tracked(manifest: &Manifest) -> bool {
     ReplicationStatus::from_headers(&manifest.headers)
         .is_some_and(|status| status != ReplicationStatus::Replica)
@@ -79,8 +81,9 @@ pub(super) fn is_replica(manifest: &Manifest) -> bool {
     ReplicationStatus::from_headers(&manifest.headers) == Some(ReplicationStatus::Replica)
 }
 
-/// Makes a version pending under a new revision. An existing task keeps its queue time and its
-/// current attempt (a worker's claim). The caller stores `row`.
+/// Queues a version as pending, with the current log index as the task's revision. An existing task
+/// keeps the time at which it was first queued, and its current attempt (a worker's claim). Updates
+/// the replication status in `row`; the caller must write `row` to the table.
 pub(super) fn enqueue(
     txn: &mut IndexTxn<'_>,
     (bucket, key): (BucketId, &ObjectKey),

@@ -1,5 +1,5 @@
-//! The rows of the replication queue: tasks, an index of tasks by age, version ids at the
-//! destination, and each bucket's task counts.
+//! The rows of the replication queue: tasks, an index of tasks by age, the version ids assigned by
+//! the destination, and each bucket's task counts.
 
 use crate::state::index::slots;
 use crate::state::keys::{self, tag};
@@ -15,7 +15,8 @@ use tenfour_types::{BucketId, ObjectKey, VersionId};
 /// Maximum number of tasks per response.
 const PAGE_TASKS_MAX: usize = 128;
 
-/// The second byte of a row key. The bucket id comes next.
+/// The kind of a replication row, stored as the second byte of its row key. The bucket id follows
+/// it.
 #[derive(Clone, Copy)]
 enum RowKind {
     /// The bucket's `ReplicationBacklog`.
@@ -185,8 +186,8 @@ pub(super) fn set_replica_id(
     let row_key = task_id.replica_id_row_key();
     match new_id {
         Some(new_id) => rows::put(table, Space::State, row_key, new_id)?,
-        // Remove the row only if it exists. Otherwise every version that keeps its id at the
-        // destination would leave a tombstone.
+        // Remove the row only if it exists. Otherwise, every version that keeps its id at the
+        // destination would leave a deletion tombstone in the LSM tree.
         None if replica_id(table, task_id)?.is_some() => table.remove(Space::State, &row_key),
         None => {}
     }
@@ -208,7 +209,8 @@ pub(super) fn update_backlog(
 ) -> Result<(), TableError> {
     let mut backlog = load_backlog(table, bucket)?;
     update(&mut backlog);
-    // Clear the error here, because no worker runs for an empty queue.
+    // Clear the last error once no task is pending: no worker runs for an empty queue, so none
+    // would clear it.
     if backlog.pending.versions == 0 {
         backlog.error.clear();
     }
@@ -241,7 +243,7 @@ fn rows_after<T: DeserializeOwned>(
     Ok(found_rows)
 }
 
-/// Returns up to `limit` tasks of any state.
+/// Returns up to `limit` of the bucket's tasks: pending tasks first, then failed ones.
 pub(super) fn first_tasks(
     table: &dyn Table,
     bucket: BucketId,
@@ -325,9 +327,11 @@ pub(super) fn list_tasks(
     Ok(TaskPage { tasks, next })
 }
 
-/// Returns pending tasks with their cursors. For each entry of the age index, returns the oldest
-/// pending version of that entry's key that is not yet in the page. Versions must be sent oldest
-/// first, because a destination that assigns its own ids orders them by arrival.
+/// Returns a page of pending tasks, each with its pagination cursor (a row key of the age index).
+///
+/// An age index entry only selects an object key. The task returned for it is that key's oldest
+/// pending version that is not yet in the page. Versions must be sent oldest first, because a
+/// destination that assigns its own ids orders them by arrival.
 fn pending_tasks(
     table: &dyn Table,
     bucket: BucketId,

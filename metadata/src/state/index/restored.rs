@@ -1,8 +1,9 @@
 //! Adjusts a restored metadata group, so that its rows point to where the shards actually are.
 //!
 //! Shards that moved between the backup and the loss of the metadata are not where the restored map
-//! expects them. Stripes written since the backup have no row, and neither have stripes that were
-//! released before the backup. The two cases must be told apart.
+//! expects them. Also, shards on disk may belong to a stripe that has no row, for two reasons that
+//! must be told apart: the stripe was written after the backup, or it was released before the
+//! backup.
 
 use super::outcome::state_without_row;
 use super::secondary_index;
@@ -11,7 +12,7 @@ use crate::table::{Space, Table, TableError, TableMut};
 use tenfour_metadata_client::api::index::StripeState;
 use tenfour_types::{Override, StripeId, StripeRow};
 
-/// Replaces a stripe's overrides.
+/// Replaces a stripe's overrides, which record the shards that are not on their assigned disks.
 pub fn replace_overrides(
     table: &mut dyn TableMut,
     row: &StripeRow,

@@ -20,8 +20,8 @@ pub(super) fn restripe(
     copy: &RestripedCopy,
 ) -> Result<IndexReply, TableError> {
     reject!(check_bucket_and_key(txn, object)?);
-    // An unchanged manifest version guarantees the same data and data key, even if the data has
-    // moved to other stripes in the meantime.
+    // An unchanged `manifest.version` guarantees the same data and the same encryption key, even if
+    // the data has moved to other stripes in the meantime.
     let is_source = |FoundVersion { row, .. }: &FoundVersion| {
         row.manifest.version == copy.source && !row.attributes.is_marker
     };

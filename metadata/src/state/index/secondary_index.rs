@@ -16,12 +16,12 @@ use tenfour_metadata_client::api::index::{
 };
 use tenfour_types::{PlacementGroupId, StripeId, StripeRow};
 
-/// Minimum number of entries that the first scan reads per selector. With many selectors, a few
-/// entries from each are enough to fill a page.
+/// Minimum number of index entries that the first attempt of a query reads per selector. With many
+/// selectors, a few entries from each are enough to fill a page.
 const ENTRIES_PER_SELECTOR_MIN: usize = 16;
 
-/// Returns the selectors (index keys) under which a stripe row is indexed: its placement group, and
-/// the slot and the disk of each override.
+/// Returns the selectors (index keys) under which a stripe row is indexed: its placement group and,
+/// for each override, the overridden placement group slot and the disk that holds the shard.
 fn selectors_of(row: &StripeRow) -> Vec<StripeSelector> {
     let overrides = row.overrides.iter();
     let override_selectors = overrides.flat_map(|entry| {
@@ -53,8 +53,9 @@ pub fn is_stripe_index_complete(table: &dyn Table) -> Result<bool, TableError> {
     Ok(backfill_progress(table)? == Some(None))
 }
 
-/// Maintains the key that flags a stripe as having shards off their assigned disks (overrides).
-/// Writes the key if `new_row` has overrides, and removes it if only `old_row` had any.
+/// Maintains the `keys::overridden` entry, which flags a stripe that has shards on other disks than
+/// the assigned ones (overrides). Writes the entry if `new_row` has overrides, and removes it if
+/// only `old_row` had any.
 fn update_override_marker(
     table: &mut dyn TableMut,
     old_row: Option<&StripeRow>,
@@ -110,7 +111,8 @@ pub(super) fn update(
     Ok(())
 }
 
-/// Indexes the next batch of rows of a table that predates the index.
+/// Adds the next batch of existing stripe rows to the index, for tables that were created before
+/// the index existed.
 pub(super) fn backfill(txn: &mut IndexTxn<'_>, limit: u32) -> Result<IndexReply, TableError> {
     let last_indexed = match backfill_progress(txn.table)? {
         Some(None) => return Ok(Ok(IndexDone::Done)),
@@ -164,8 +166,8 @@ pub(super) fn rows_matching(
     }))
 }
 
-/// Returns the stripe ids of the placement groups without reading their rows, or `None` while the
-/// index is incomplete.
+/// Returns the ids of the stripes in the given placement groups, without reading the stripe rows.
+/// Returns `None` while the index is incomplete.
 pub(super) fn stripe_ids_of_groups(
     table: &dyn Table,
     groups: &[PlacementGroupId],
@@ -208,8 +210,8 @@ fn scan_range(
     loop {
         let mut page =
             scan_selectors(table, &selectors, (start_after, end_id), per_selector_limit)?;
-        // If most selectors have no entries, the page holds too few results. Retry with a higher
-        // limit per selector.
+        // If most selectors have no entries, the few that do reach their limit before the page is
+        // full. Retry with a higher limit per selector.
         if page.up_to.is_some() && page.items.len() < limit / 2 && per_selector_limit < limit {
             per_selector_limit = (4 * per_selector_limit).min(limit);
             continue;
@@ -225,8 +227,9 @@ fn scan_range(
     }
 }
 
-/// Scans at most `per_selector_limit` entries per selector. If any selector reaches that limit, the
-/// result ends at the lowest stripe id at which this happened.
+/// Scans at most `per_selector_limit` entries per selector. If that limit cuts off any selector,
+/// the page ends at the lowest stripe id at which a selector was cut off, so that the page is
+/// complete up to that id.
 fn scan_selectors(
     table: &dyn Table,
     selectors: &[StripeSelector],

@@ -1,9 +1,9 @@
-//! Counts the stripe rows of each shape, so that a small cluster knows without a scan whether any
-//! stripe has too many data shards to survive the loss of a node.
+//! Counts the stripe rows of each shape (number of data and parity shards), so that a small cluster
+//! knows without a scan whether any stripe has too many data shards to survive the loss of a node.
 //!
 //! Invariant: the counts cover exactly the rows up to `ShapeCounter::cursor`, or all rows once
-//! counting is complete. Nothing is stored before the first `CountShapes` command, which large
-//! clusters never send.
+//! counting is complete. Nothing is stored before the first `CountShapes` command. That command is
+//! never sent in large clusters.
 
 use crate::state::keys::{self, tag};
 use crate::state::rows;
@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use tenfour_metadata_client::api::index::{IndexDone, IndexReply, STRIPES_MAX, ShapeCounts};
 use tenfour_types::{StripeId, StripeRow};
 
-/// Maximum number of not yet counted rows that a query counts on the fly.
+/// Maximum number of uncounted rows that a query counts itself, without storing the result.
 const ROWS_COUNTED_PER_QUERY_MAX: u32 = 512;
 
 #[derive(Default, Serialize, Deserialize)]

@@ -68,8 +68,8 @@ impl KeySlotMap {
     }
 }
 
-/// Returns the slot map that scans must use to skip other groups' rows, or `None` if no such rows
-/// are left over from a split.
+/// Returns the key slot map that scans must use to skip rows that a split has moved to another
+/// group. Returns `None` if no such rows remain, so that no filtering is needed.
 pub(super) fn ownership_filter(table: &dyn Table) -> Result<Option<KeySlotMap>, TableError> {
     if table.get(Space::State, &keys::state(tag::TRIM))?.is_none() {
         return Ok(None);

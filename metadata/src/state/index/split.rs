@@ -7,9 +7,9 @@
 //! the copy up to that fence. [`split_off`] then turns the copy into the child's tables. Afterwards
 //! each group trims (removes) the rows of the other group's keys.
 //!
-//! A stripe may hold objects of both groups. Both groups then have a row for that stripe, under the
-//! original stripe id, which contains the parent's group id. A shard is garbage only when neither
-//! group needs it, so stripe state queries go to the parent and all its descendants.
+//! A stripe may hold objects of both groups. Both groups then have a row for that stripe. The
+//! stripe keeps its id, which names the parent group. A shard is garbage only when neither group
+//! needs it, so stripe state queries go to the parent and all its descendants.
 
 use super::release::queue_release;
 use super::slots::{self, KeySlotMap, LeavingKeys};
@@ -23,14 +23,15 @@ use tenfour_metadata_client::api::index::{IndexDone, IndexReply, STRIPES_MAX};
 use tenfour_types::limits::KEY_SLOTS;
 use tenfour_types::{Body, ConfigVersion, MetaGroupId};
 
-/// Trimming frees an object immediately if it has at most this many extents. Larger ones go through
-/// the release queue, like replaced versions.
+/// Trimming frees an object's extents immediately if there are at most this many. Larger objects go
+/// through the release queue, like overwritten or deleted versions.
 const INLINE_RELEASE_EXTENTS_MAX: usize = 4;
 
 /// Progress of removing the rows whose keys belong to another group.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 enum TrimProgress {
-    /// Versions are trimmed up to this row key. Trimming of uploads has not started.
+    /// Object version rows are trimmed up to this row key. Trimming of multipart uploads has not
+    /// started.
     Versions(Vec<u8>),
     /// All versions are trimmed. Uploads are trimmed up to this row key.
     Uploads(Vec<u8>),
@@ -142,7 +143,7 @@ pub fn split_off(table: &mut dyn TableMut, child: MetaGroupId) -> Result<(), Tab
     }
     .save(table)?;
     leaving::adopt_child_usage(table)?;
-    // Drop the child's copy of the pending events, because the parent delivers them.
+    // Drop the child's copy of the pending event notifications, because the parent delivers them.
     super::events::clear(table)
 }
 
@@ -257,7 +258,7 @@ fn trim_versions(
     )?;
     for (row_key, value) in unowned_rows {
         txn.table.remove(Space::Objects, &row_key);
-        // Skip pointers and tombstones.
+        // Null version pointers and import tombstones have no data to release.
         let Some((bucket, key)) = keys::parse_version(&row_key) else {
             continue;
         };
@@ -321,7 +322,7 @@ fn trim_uploads(
     Ok(last_key.map(TrimProgress::Uploads))
 }
 
-/// Rejects a slot assignment of the wrong length.
+/// Rejects an assignment of key slots to groups that does not have exactly `KEY_SLOTS` entries.
 pub(super) fn check_slots(
     slots: &[MetaGroupId],
 ) -> Result<(), tenfour_metadata_client::api::index::IndexRejection> {

@@ -5,15 +5,16 @@
 //! objects, parts and replaced versions not yet released. No row has zero live bytes. (The
 //! `live_bytes` value that a gateway sends in its command is ignored.)
 //!
-//! **Late commits.** A gateway may have written a commit's shards under a map older than the last
-//! map change (fence) that this group has applied. If a slot of the placement group has moved since
-//! then, repair may already have finished that slot, and the shard would be missing from the slot's
-//! new disk. Such a shard therefore gets an override, which points to its disk in the older map.
+//! **Late commits.** A gateway may have written a commit's shards under a cluster map that is older
+//! than the one this metadata group has applied. If a slot of the stripe's placement group has
+//! moved to another disk since then, repair of that slot may already have finished without copying
+//! this shard. Such a shard therefore gets an override, which points to the disk that it was
+//! written to.
 //!
-//! Fences carry each epoch's slot moves. The group keeps the moves of the last `MOVE_EPOCHS_MAX`
-//! epochs that had any, and rejects commits whose map is older than those epochs. The group also
-//! rejects a commit with a shard on a disk that has since been emptied and closed to new shards,
-//! because that disk may leave the cluster at any moment.
+//! Fences carry each epoch's slot moves. The metadata group keeps the moves of the last
+//! `MOVE_EPOCHS_MAX` epochs that had any, and rejects commits whose map is older than those epochs.
+//! It also rejects a commit with a shard on a disk that has since been emptied and closed to new
+//! shards, because that disk may leave the cluster at any moment.
 
 use super::{IndexTxn, malformed, reject, secondary_index, shapes, slots};
 use crate::state::keys;
@@ -229,8 +230,8 @@ pub(super) fn slots_moved_since(
 
 /// Subtracts an extent from its stripe's live bytes, and removes the row when they reach zero.
 ///
-/// A missing row is ignored, because it is only an accounting mismatch. Returning an error would
-/// permanently stop every replica at the same log entry.
+/// A missing stripe row is ignored, because it is only an accounting mismatch. Returning an error
+/// would permanently stop every replica at the same log entry.
 pub(super) fn release_extent(table: &mut dyn TableMut, extent: &Extent) -> Result<(), TableError> {
     let key = extent.stripe.to_bytes();
     let Some(mut row): Option<StripeRow> = rows::get(table, Space::Stripes, &key)? else {

@@ -1,12 +1,12 @@
-//! Tombstones, which protect clients' changes from an import.
+//! Import tombstones, which keep a running import from undoing changes that clients have made.
 //!
-//! While a bucket is imported, a key without versions here is looked up at the source. A tombstone
-//! ends that for one key, so that the key stays deleted. Tombstones are in the objects table, so
-//! they follow their keys in a split.
+//! While a bucket is being imported, a key that has no versions in this cluster is looked up in the
+//! source store. An active tombstone disables that lookup for one key, so that a deleted key stays
+//! deleted. Tombstones are in the objects table, so they move with their keys in a split.
 //!
-//! A change that may be rejected is preceded by a deferred tombstone, which the change updates in
-//! its own commit. Keys without a tombstone are never given one here, so buckets without an import
-//! get no rows.
+//! Before a change that may be rejected, the gateway adds a deferred tombstone, which has no effect
+//! yet. If the change succeeds, it updates that tombstone in the same commit. A change never
+//! creates a tombstone itself, so buckets without an import get no tombstone rows.
 
 use crate::state::{keys, rows};
 use crate::table::{Space, Table, TableError, TableMut};
@@ -16,11 +16,14 @@ use tenfour_types::{BucketId, ObjectKey, Versioning};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) enum Tombstone {
-    /// Has no effect yet.
+    /// A placeholder with no effect. A later successful change of the key turns it into one of the
+    /// other kinds.
     Deferred,
-    /// The source's versions of the key no longer count.
+    /// A client has deleted the key or one of its versions. The source store's versions of the key
+    /// are ignored.
     Active,
-    /// The source's tags and locks no longer count for versions that are already here.
+    /// A client has changed tags or Object Lock settings. For versions that are already imported,
+    /// the source store's tags and Object Lock settings are ignored.
     AttributesChanged,
 }
 
@@ -59,8 +62,9 @@ pub(super) fn has_client_changes(
     Ok(get(table, object)?.is_some_and(|tombstone| tombstone != Tombstone::Deferred))
 }
 
-/// Updates the key's deferred tombstone, if `command` has deleted a version permanently, or changed
-/// the tags or locks of an imported version.
+/// Updates the key's tombstone if `command` has deleted a version permanently, or changed the tags
+/// or Object Lock settings of an imported version. Does nothing if the key has no tombstone, or an
+/// active one.
 pub(super) fn record_change(
     table: &mut dyn TableMut,
     command: &IndexCommand,

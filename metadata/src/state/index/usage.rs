@@ -63,7 +63,8 @@ fn load_progress(table: &dyn Table, tag: u8) -> Result<Option<CountProgress>, Ta
     rows::get(table, Space::State, &keys::state(tag))
 }
 
-/// Returns each bucket's usage, from the rows whose key starts with `tag`.
+/// Returns each bucket's usage, from the state rows whose key starts with `tag`: either the group's
+/// own usage, or that of the keys that a split will move.
 fn load_all_usage(table: &dyn Table, tag: u8) -> Result<Vec<(BucketId, BucketUsage)>, TableError> {
     let mut usage_rows = Vec::new();
     rows::scan_prefix(table, Space::State, &[tag], &[tag], &mut |key, value| {
@@ -149,8 +150,8 @@ pub(super) fn record_change(
     adjust_usage(table, bucket, old_usage, new_usage)
 }
 
-/// Records that an object version moved to another row key. The counted usage changes only if the
-/// backfill has covered exactly one of the two keys.
+/// Records that an object version moved to another row key, as when it becomes noncurrent. The
+/// counted usage changes only if the backfill has covered exactly one of the two row keys.
 pub(super) fn record_move(
     table: &mut dyn TableMut,
     bucket: BucketId,
@@ -184,8 +185,8 @@ pub(super) fn record_move(
     }
 }
 
-/// Rejects a change that would take the bucket's usage above the group's quota share. A change that
-/// reduces usage is never rejected.
+/// Rejects a change that would take the bucket's usage in this group above the group's share of the
+/// bucket's quota. A change that reduces usage is never rejected.
 pub(super) fn check_quota(
     table: &dyn Table,
     bucket: BucketId,

@@ -1,13 +1,13 @@
 //! Object versioning.
 //!
-//! The current version is stored in the same place as in an unversioned bucket, so that the cost of
-//! GET, PUT and LIST does not depend on the number of versions. Noncurrent versions and delete
-//! markers are stored in a separate key range, newest first within a key.
+//! The current version is stored under the same row key as in an unversioned bucket, so that the
+//! cost of GET, PUT and LIST does not depend on the number of versions. Noncurrent versions and
+//! delete markers are stored in a separate range of row keys, newest first for each object key.
 //!
-//! Invariant: if a key has versions but no current object, its newest version is a delete marker. A
-//! key has at most one null version. If the null version is noncurrent, a separate row points to
-//! it, because its id does not give its position. The same
-//! holds for imported versions.
+//! Invariant: if an object key has versions but no current object, its newest version is a delete
+//! marker. An object key has at most one null version. While the null version is noncurrent, a
+//! separate pointer row locates it, because its row key cannot be derived from the version id
+//! `null`. Noncurrent imported versions have pointer rows for the same reason.
 
 use super::conditions::check_precondition;
 use super::dates::cluster_time;
@@ -103,7 +103,7 @@ fn newest_noncurrent_id(
     Ok(newest_id)
 }
 
-/// The existing versions that a new version affects.
+/// The existing versions of an object key that adding a new version replaces or makes noncurrent.
 pub(super) struct PriorVersions {
     newest: Option<FoundVersion>,
     /// The key's null version. Set only if the new version will replace it, and it is not `newest`.
@@ -112,14 +112,15 @@ pub(super) struct PriorVersions {
 }
 
 impl PriorVersions {
-    /// Usage of the version that the new one replaces.
+    /// Returns the storage usage of the null version that the new version replaces, or zero if it
+    /// replaces none.
     pub(super) fn replaced_usage(&self) -> Usage {
         self.replaced_usage
     }
 }
 
-/// Looks up the versions that a new version affects. Rejects the new version if it would replace a
-/// locked one.
+/// Looks up the existing versions that a new version replaces or makes noncurrent. Rejects the new
+/// version if it would replace a version that Object Lock protects.
 pub(super) fn find_prior_versions(
     txn: &IndexTxn<'_>,
     object: ObjectPath<'_>,
@@ -190,8 +191,9 @@ pub(super) fn add_object(
     Ok(version_id)
 }
 
-/// Makes an object or delete marker the newest version of its key. The previous version becomes
-/// noncurrent or is released, depending on the bucket's versioning state.
+/// Makes an object or delete marker the newest version of its key. If versioning is not enabled,
+/// the new version replaces the key's null version. Any other previously newest version becomes
+/// noncurrent.
 fn add_version(
     txn: &mut IndexTxn<'_>,
     command_id: CommandId,
@@ -239,7 +241,8 @@ fn add_version(
     Ok(version_id)
 }
 
-/// Makes the newest version noncurrent, because a newer one is added.
+/// Makes the newest version noncurrent, because a newer one is being added. `replaced_ms` is stored
+/// as the time at which it became noncurrent.
 pub(super) fn supersede(
     txn: &mut IndexTxn<'_>,
     object: ObjectPath<'_>,
@@ -387,7 +390,7 @@ pub(super) fn delete(
     }))
 }
 
-/// Changes a version's tags, grants, legal hold or retention.
+/// Changes a version's tags, ACL grants, legal hold or retention.
 pub(super) fn change_attributes(
     txn: &mut IndexTxn<'_>,
     object: ObjectPath<'_>,
@@ -447,7 +450,8 @@ pub(super) fn change_attributes(
             {
                 return Ok(Err(IndexRejection::PreconditionFailed));
             }
-            // The source has already authorized any shortening of a governance retention.
+            // Bypass governance mode: the import's source store has already authorized any
+            // shortening of the retention.
             if !attributes.can_change_retention(*retention, cluster_time(txn.table)?, true) {
                 return Ok(Err(IndexRejection::Locked));
             }
@@ -456,7 +460,7 @@ pub(super) fn change_attributes(
             attributes.hold_was_set |= *legal_hold;
         }
     }
-    // ACLs name users of this cluster, and are not replicated.
+    // ACL changes are not replicated, because ACLs name users of this cluster.
     if !matches!(change, AttributeChange::Grants(_)) {
         replication_hooks::on_attributes_changed(txn, object, &mut row)?;
     }
@@ -496,7 +500,8 @@ fn check_delete_conditions(
     let tags_match = |tags: &Vec<_>| {
         found_version.is_none_or(|found_version| found_version.row.attributes.tags == *tags)
     };
-    // Only lifecycle rules set these two conditions. As in S3, they wait for replication.
+    // Only lifecycle rules set `is_noncurrent` and `is_only_version`. As in S3, lifecycle rules do
+    // not delete a version until it has been replicated.
     let awaits_replication = (conditions.is_noncurrent || conditions.is_only_version)
         && found_version.is_some_and(|found_version| {
             replication_hooks::is_outstanding(&found_version.row.manifest)
@@ -546,7 +551,7 @@ fn is_noncurrent(
     }))
 }
 
-/// Rejects the removal of a locked version.
+/// Rejects the removal of a version that Object Lock protects, by retention or by a legal hold.
 pub(super) fn check_lock(
     txn: &IndexTxn<'_>,
     attributes: &Attributes,
@@ -626,7 +631,8 @@ fn remove_version_row(
     queue_version_release(txn, command_id, object, row)
 }
 
-/// Returns the key of the row that points to a noncurrent version, if the version needs one.
+/// Returns the row key of the pointer row that locates a noncurrent version. Only null and imported
+/// versions have one.
 fn pointer_key((bucket, key): ObjectPath<'_>, id: VersionId) -> Option<Vec<u8>> {
     match id.to_ref() {
         VersionRef::Null => Some(keys::null_version(bucket, key.as_str())),
@@ -657,9 +663,10 @@ fn remove_noncurrent(txn: &mut IndexTxn<'_>, object: ObjectPath<'_>, id: Version
     );
 }
 
-/// Queues a removed version's data, to be freed once no reader needs it. This is called at most
-/// once per command, because a command either deletes one version or replaces the key's only null
-/// version.
+/// Queues a removed version's data, to be freed once no reader needs it.
+///
+/// Must be called at most once per command, since it always queues with ordinal 0. That holds
+/// because a command removes at most one version.
 pub(super) fn queue_version_release(
     txn: &mut IndexTxn<'_>,
     command_id: CommandId,

@@ -126,8 +126,8 @@ fn only_one_concurrent_backup_starts_and_newest_complete_backups_are_kept() {
     );
 }
 
-/// Returns the command that finishes a backup taken at `log_index`, which also serves as the
-/// backup's timestamp.
+/// Returns the command that finishes a backup taken at `log_index`. The log index is also used as
+/// the backup's timestamp.
 fn finish_command(number: u64, log_index: u64, is_full: bool, keep_from_ms: u64) -> ClusterCommand {
     let applied_indexes = vec![(MetaGroupId(1), log_index)];
     let backup = BackupInfo {
@@ -272,8 +272,8 @@ fn restore_keeps_needed_backups_and_starts_new_series() {
         .run(finish_command(first_full_backup, 10, true, 0))
         .unwrap();
     let snapshot = group_0.table.clone();
-    // The restored tables do not list the second full backup, although the restored incremental
-    // backup depends on it.
+    // Go back to the earlier tables, as a restore of the incremental backup would. They do not list
+    // the second full backup, although the incremental backup depends on it.
     let (second_full_backup, incremental_backup) =
         (group_0.start_backup(true), group_0.start_backup(false));
     group_0.table = snapshot;

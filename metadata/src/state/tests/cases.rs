@@ -1,4 +1,5 @@
-//! Scenario tests for the state machine of metadata groups 1..n, one test per rule.
+//! Scenario tests for the state machine of the metadata groups that store objects (all but group
+//! 0). Each test covers one rule.
 
 use super::*;
 use tenfour_metadata_client::api::index::{IndexDone, IndexRejection, SlotMove};
@@ -118,8 +119,8 @@ fn ended_lease_still_gets_recorded_replies_but_cannot_commit() {
         replica.apply(&put_envelope(id(77, 1), "k", 5, etag(1))),
         Err(IndexRejection::LeaseEnded)
     );
-    // After 64 more leases have ended, the lease's replies and row are pruned, but its commands are
-    // still rejected.
+    // After 64 more leases have ended, lease 1's row and recorded replies are pruned. Its commands,
+    // including duplicates, are then rejected.
     for lease in 100..164 {
         replica.fence(Fence::LeaseGranted(LeaseId(lease)));
         replica.fence(Fence::LeaseEnded(LeaseId(lease)));
@@ -425,8 +426,8 @@ fn shard_placed_by_old_map_gets_override_if_slot_moved() {
         [(3, 77), (9, 90), (13, 78)],
         "the command's own overrides should be kept"
     );
-    // A commit whose epoch is older than the stored slot moves is rejected, and the reply is not
-    // recorded.
+    // The group keeps only the most recent slot moves. A commit whose epoch predates them is
+    // rejected, and the reply is not recorded.
     for epoch in 10..10 + 256 {
         apply_moves(&mut replica, epoch, vec![slot_move(7, 0, 1, 2)]);
     }
@@ -501,8 +502,8 @@ fn shared_stripe_lives_until_last_object_is_deleted() {
     }
     replica.release_all();
     assert_eq!(replica.live_bytes(), []);
-    // The stripe's last object is committed only after all its other objects have been deleted and
-    // released.
+    // Another object can still be committed to the stripe after all earlier objects in it have been
+    // deleted and their data freed.
     assert_eq!(
         replica.apply(&put(6, "d", 11_712, 50, Precondition::None)),
         Ok(IndexDone::Done)

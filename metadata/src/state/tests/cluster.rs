@@ -237,7 +237,7 @@ fn access_key_length_is_limited() {
             .to_string()
             .contains("1 to 128 bytes")
     );
-    // A user whose overlong key was stored by an older release can still be disabled.
+    // A user with an overlong access key, stored by an older release, can still be disabled.
     let overlong_key = "k".repeat(ACCESS_KEY_BYTES_MAX + 1);
     let row_key = crate::state::keys::state_text(crate::state::keys::tag::USER, &overlong_key);
     crate::state::rows::put(
@@ -323,7 +323,8 @@ fn duplicate_command_applies_once() {
         cluster_overview(&group_0.table).unwrap().leases,
         [(LeaseId(1), "gateway".to_owned())]
     );
-    // The stored reply is discarded after 4,096 more commands.
+    // The recorded reply is discarded after 4,096 more commands, so a duplicate is then applied
+    // again.
     for sequence in 2000..2000 + 4096 {
         group_0
             .run_with_sequence(
@@ -543,7 +544,8 @@ fn each_node_change_creates_a_new_epoch_with_its_slot_moves() {
     let initial_map = cluster_map(&group_0.table).unwrap();
     assert_eq!(initial_map.groups_at_full_width(), 64);
 
-    // Marking a node down and up again moves nothing.
+    // Marking a node down, and bringing it back up by registering it again, moves no placement
+    // group slots.
     let set_state = |node, state| ClusterCommand::SetNodeState {
         node: NodeId(node),
         state,
@@ -569,9 +571,9 @@ fn each_node_change_creates_a_new_epoch_with_its_slot_moves() {
         initial_map.groups
     );
 
-    // A fifteenth node registers but is not yet admitted. Then a disk is marked as failed
-    // (poisoned). It loses all its slots, and fences carry those slot moves to the other metadata
-    // groups.
+    // Node 15 registers but is not yet admitted. Then disk 2 is marked as failed (`Poisoned`). The
+    // disk loses all its placement group slots, and fences carry those slot moves to the other
+    // metadata groups.
     let mut replica = empty_replica(GROUP);
     group_0.apply_fences(GROUP, &mut replica);
     group_0.register(15, &[15]).unwrap();
@@ -601,8 +603,8 @@ fn each_node_change_creates_a_new_epoch_with_its_slot_moves() {
         moves_in_fences >= 64,
         "expected at least 64 slot moves in the fences, found {moves_in_fences}"
     );
-    // A poisoned disk is never used again. Its node may still list the disk when it registers, and
-    // then rejoins with only its other disks.
+    // A failed disk is never used again. If its node still lists it when registering, the node
+    // rejoins with only its other disks.
     group_0.run(set_state(2, NodeState::Down)).unwrap();
     group_0.register(2, &[2, 16]).unwrap();
     let map = cluster_map(&group_0.table).unwrap();

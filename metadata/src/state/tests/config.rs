@@ -1,4 +1,5 @@
-//! Tests of the limits on bucket settings, and of fetching the configuration in pages and updates.
+//! Tests of the size limits on bucket settings, and of fetching the cluster configuration, either
+//! page by page or as incremental updates.
 
 use super::cluster::GroupZero;
 use super::*;
@@ -157,8 +158,8 @@ fn owner_at_settings_limit_can_change_access_control_and_does_not_block_other_ow
         DONE
     );
 
-    // Removing a bucket or shrinking its lifecycle rules lowers the owner's usage by exactly the
-    // bytes removed.
+    // Removing a bucket or shrinking its lifecycle rules frees exactly the bytes that they counted
+    // against the owner's settings limit.
     remove_bucket(&mut group_0, buckets[0]);
     assert_eq!(
         set_document(
@@ -188,8 +189,8 @@ fn owner_at_settings_limit_can_change_access_control_and_does_not_block_other_ow
     );
     assert_eq!(set_document(&mut group_0, buckets[2], "cors", 10), DONE);
 
-    // A root user, who has a higher limit, inherits the removed user's buckets. A new user with the
-    // same access key starts with no usage.
+    // A root user, who has a higher settings limit, inherits the removed user's buckets. A new user
+    // with the same access key starts with nothing counted against the limit.
     group_0
         .run(ClusterCommand::RemoveUser {
             access_key: "team".into(),
@@ -394,8 +395,9 @@ fn incremental_updates_reproduce_current_config() {
             updated_config,
             update_cluster_config(&group_0.table, &initial_config).unwrap()
         );
-        // The two configurations share their lookup indexes. Querying them alternately makes the
-        // indexes update from the older version to the newer, and back.
+        // The updated and the initial configuration share their in-memory bucket lookup indexes.
+        // Querying them alternately forces the indexes to switch between the two versions, in both
+        // directions.
         for config in [
             &updated_config,
             &std::sync::Arc::new(Config::clone(&initial_config)),

@@ -1,5 +1,5 @@
-//! Tests of the stripe states reported to nodes for garbage collection, and of the `StateMark`, by
-//! which nodes detect that the metadata was restored or recreated.
+//! Tests of the stripe states reported to nodes for garbage collection, and of the `StateMark`, a
+//! random id by which nodes detect that the metadata was restored or recreated.
 
 use super::cluster::GroupZero;
 use super::*;
@@ -50,8 +50,8 @@ fn stripe_is_garbage_only_when_no_commit_can_reference_it() {
         [referenced_state.clone(), StripeState::Undecided]
     );
 
-    // The watermark now covers all stripe ids below 4000, so any of them that has no row can never
-    // be committed.
+    // Publish a watermark by which lease 1 promises to commit no more stripe ids below 4000. Any
+    // such id without a row is then garbage.
     replica.publish_watermark(1, 4, 0).unwrap();
     let stripe_ids = [
         stripe_id(1, 3000),

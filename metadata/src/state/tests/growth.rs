@@ -1,5 +1,5 @@
 //! Tests of admitting, draining, replacing and removing nodes, and of how these operations affect
-//! slots and in-flight commits.
+//! placement group slots and in-flight commits.
 
 use super::cluster::{GroupZero, empty_replica};
 use super::*;
@@ -34,7 +34,7 @@ fn count_slots_on_disk(map: &ClusterMap, disk_id: u32) -> usize {
         .count()
 }
 
-/// Reports all moving slots as repaired.
+/// Completes every slot move in progress, by reporting the slot as repaired on its new disk.
 fn repair_all(group_0: &mut GroupZero) {
     let current_map = load_map(group_0);
     for &disk in current_map.disks.keys() {
@@ -62,8 +62,8 @@ fn repair_all(group_0: &mut GroupZero) {
     assert_eq!(load_map(group_0).slots_moving(), 0);
 }
 
-/// Runs balancer steps, repairing after each, until no moves remain. Returns the number of slots
-/// moved.
+/// Runs balancer steps until no moves remain, and completes each step's moves before the next.
+/// Returns the number of slots moved.
 fn rebalance(group_0: &mut GroupZero) -> usize {
     let mut moved_slots = 0;
     loop {
@@ -326,9 +326,9 @@ fn unrepaired_slots_return_to_readmitted_node() {
     assert_eq!(rebalance(&mut group_0), 0);
 }
 
-/// A commit may be based on an old map, in which a drained node still had slots. Once the node is
-/// closed to new shards, such a commit must be rejected, because the node may be removed at any
-/// time.
+/// A commit may be based on an old map, in which a drained node still had slots. After `CloseNode`,
+/// a commit that places a shard on that node must be rejected, because the node may be removed at
+/// any time.
 #[test]
 fn commit_with_shards_on_closed_node_is_rejected() {
     let mut group_0 = cluster_with_fourteen_nodes();

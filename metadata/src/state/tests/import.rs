@@ -1,4 +1,5 @@
-//! Tests of versions that keep another store's identity, and of imports' tombstones.
+//! Tests of imported versions, which keep their version ids from the source store, and of the
+//! tombstones that stop an import from restoring deleted keys.
 
 use super::{BUCKET, Replica, delete_command, etag, id, key, put_command};
 use crate::state::is_usage_consistent;
@@ -11,7 +12,7 @@ use tenfour_types::{Attributes, ForeignId, VersionId, VersionRef, Versioning};
 
 const DUPLICATE: IndexReply = Err(IndexRejection::PreconditionFailed);
 
-/// The versions of the key `k`.
+/// A replica with helpers that change and list the versions of the key `k`.
 struct KeyHistory {
     replica: Replica,
     sequence: u64,
@@ -73,7 +74,8 @@ impl KeyHistory {
         })
     }
 
-    /// Deletes a version, or adds a delete marker.
+    /// Deletes `version`, or adds a delete marker if it is `None`. Returns the id of the deleted
+    /// version or the new marker.
     fn delete(&mut self, version: Option<VersionRef>) -> Option<VersionId> {
         let marker = NewVersion {
             versioning: Versioning::Enabled,

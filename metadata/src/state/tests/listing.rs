@@ -105,7 +105,7 @@ proptest! {
     }
 }
 
-/// Counts the seeks and rows read from a table.
+/// Wraps a table, and counts its seeks (each `get` or `scan` call) and the rows that scans visit.
 pub(super) struct CountingTable<'a> {
     pub(super) table: &'a MemoryTable,
     pub(super) seek_count: Cell<usize>,

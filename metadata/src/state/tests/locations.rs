@@ -1,5 +1,5 @@
-//! Tests of metadata group locations (which replicas host each group). Only one group moves at a
-//! time, no group moves during a split, and late location reports are ignored.
+//! Tests of metadata group locations, that is, which replicas host each group. Only one group moves
+//! at a time, no group moves during a split, and outdated location reports are ignored.
 
 use super::cluster::GroupZero;
 use super::*;
@@ -54,7 +54,7 @@ fn moves_run_one_at_a_time_and_end_when_the_location_is_reported() {
         group_0.run(move_command(2, 1, 4)),
         Err(ClusterRejection::MoveInProgress(GROUP))
     );
-    // A location report from before the move took effect does not end the move.
+    // A location report that still lists the old replicas does not end the move.
     group_0.run(location_command(1, &[1, 2, 3], 7)).unwrap();
     let current_move = GroupMove {
         group: GROUP,
@@ -65,7 +65,8 @@ fn moves_run_one_at_a_time_and_end_when_the_location_is_reported() {
     assert_eq!(current_locations(&group_0).current_move, Some(current_move));
     group_0.run(location_command(1, &[2, 3, 4], 9)).unwrap();
     assert_eq!(current_locations(&group_0).current_move, None);
-    // A late report from an earlier leader is ignored.
+    // A report with an older membership log index, such as a delayed one from a previous leader, is
+    // ignored.
     group_0.run(location_command(1, &[1, 2, 3], 7)).unwrap();
     assert_eq!(
         current_locations(&group_0).groups[&GROUP].replicas,
@@ -141,7 +142,7 @@ fn split_and_move_are_mutually_exclusive_and_child_inherits_location() {
     assert_eq!(splits(&group_0.table).unwrap().current, None);
     group_0.run(move_command(3, 2, 5)).unwrap();
 
-    // After a restore, every replica hosts all groups.
+    // A restore clears the locations, which means that every replica hosts all groups.
     prepare_restored_state(&mut group_0.table, &UsedIds::default(), None, 1).unwrap();
     assert_eq!(locations(&group_0.table).unwrap(), None);
 }

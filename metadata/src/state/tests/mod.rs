@@ -62,8 +62,8 @@ pub(super) fn etag(seed: u64) -> ETag {
     }
 }
 
-/// Builds a stripe row, and an extent that covers the whole stripe. The stripe id is derived from
-/// the command id; `number` distinguishes the stripes of one command.
+/// Builds a stripe row, and an extent that covers the whole stripe. The stripe id's counter is
+/// `id.sequence * 1000 + number`, so `number` distinguishes the stripes of one command.
 pub(super) fn stripe(id: CommandId, number: u64, bytes: u32) -> (StripeRow, Extent) {
     let stripe_id = StripeId {
         meta_group: GROUP,
@@ -266,7 +266,7 @@ pub(super) fn envelope(id: CommandId, command: IndexCommand) -> Envelope<IndexCo
 pub(super) struct Replica {
     pub(super) table: MemoryTable,
     pub(super) applied_index: u64,
-    /// The row changes made by each command.
+    /// The row changes made by each applied command, in log order.
     pub(super) changes: Vec<Changes>,
     last_fence_number: u64,
 }
@@ -334,8 +334,8 @@ impl Replica {
             .response
     }
 
-    /// Returns an object's version and size. Asserts that the object's segments cover all of it,
-    /// without gaps.
+    /// Returns the id of the command that wrote the current object, and the object's size. Asserts
+    /// that the object's segments cover all of it, without gaps.
     pub(super) fn object(&self, key_name: &str) -> Option<(CommandId, u64)> {
         let query = IndexQuery::Object {
             bucket: BUCKET,
@@ -354,8 +354,8 @@ impl Replica {
         Some((view.manifest.version, view.manifest.size))
     }
 
-    /// Returns the number of readable bytes of an object version, or `None` if the version is not
-    /// found.
+    /// Returns the number of bytes covered by the first page of segments of the object that command
+    /// `version` wrote, or `None` if that object can no longer be read.
     pub(super) fn readable_bytes(&self, key_name: &str, version: CommandId) -> Option<u64> {
         let range = (0, u64::MAX);
         let IndexResponse::Segments(segments) = self.query(&IndexQuery::Segments {
@@ -381,8 +381,8 @@ impl Replica {
             .collect()
     }
 
-    /// Runs the usage backfill over up to `limit` more rows, or over all rows if `limit` is
-    /// `u32::MAX`.
+    /// Advances the backfill that adds existing rows to the usage counters, by up to `limit` rows,
+    /// or to the end if `limit` is `u32::MAX`.
     pub(super) fn count_usage(&mut self, limit: u32) {
         let command_count = if limit == u32::MAX { 9 } else { 1 };
         for _ in 0..command_count {
@@ -391,7 +391,7 @@ impl Replica {
         }
     }
 
-    /// Returns the bucket's usage, or `None` while counting is incomplete.
+    /// Returns the bucket's usage, or `None` until the usage backfill has finished.
     pub(super) fn usage(&self) -> Option<Usage> {
         let IndexResponse::Usage(usage) = self.query(&IndexQuery::Usage {
             buckets: vec![BUCKET],
@@ -405,7 +405,8 @@ impl Replica {
         self.table.len(space)
     }
 
-    /// Releases all replaced data.
+    /// Frees the data of all overwritten and deleted objects that are not pinned, by advancing the
+    /// read watermarks until the release queue is empty.
     pub(super) fn release_all(&mut self) {
         for _ in 0..10_000 {
             if self.row_count(Space::ReleaseQueue) == 0 {
@@ -416,7 +417,8 @@ impl Replica {
                 .map(|lease| self.publish_watermark(lease, 0, log_index).is_ok())
                 .to_vec();
             if !is_lease_live.contains(&true) {
-                // With no live lease, any fence triggers the release.
+                // If both leases have ended, no watermark can be published. Applying any fence also
+                // frees queued data.
                 self.fence(Fence::Epoch(Epoch(1)));
             }
         }

@@ -284,8 +284,9 @@ pub(super) fn into_shared_stripe(id: CommandId, mut command: IndexCommand) -> In
     } = &mut command
         && manifest.size == 1
     {
-        // Derive the stripe id from the last command that shares the stripe, so that the stripe id
-        // stays at or above the watermark until that command.
+        // Derive the stripe id from the highest sequence number that shares the stripe. An id
+        // derived from a lower one could fall below the watermark while later PUTs still use the
+        // stripe.
         let last_command_id = CommandId {
             sequence: id.sequence / OBJECTS_PER_STRIPE * OBJECTS_PER_STRIPE + OBJECTS_PER_STRIPE
                 - 1,
@@ -375,8 +376,9 @@ impl Harness {
         let reply = self.replica.apply(envelope);
         let expected = self.model.apply(envelope);
         if reply != expected {
-            // The replica's reply may differ from the model's in one case: it forgets a completed
-            // upload once the upload's object has been replaced and released.
+            // The replies may differ in one case: the replica forgets a completed upload once its
+            // object has been overwritten or deleted and the data freed, whereas the model never
+            // forgets it.
             let is_completed_object_replaced = matches!(expected, Ok(IndexDone::Completed { version, .. })
                 if self.model.objects.values().all(|(stored_version, _, _)| *stored_version != version));
             assert!(
@@ -536,8 +538,8 @@ impl Harness {
         }
     }
 
-    /// Releases all replaced data, and checks that the stripe table holds exactly the bytes of
-    /// objects and open uploads.
+    /// Frees the data of overwritten and deleted objects. Then checks that the stripes' live bytes
+    /// and the bucket's usage match the model's objects and open uploads.
     fn release_and_check(&mut self) {
         self.replica.release_all();
         self.assert_same_objects();

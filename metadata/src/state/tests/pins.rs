@@ -1,4 +1,4 @@
-//! Tests of pins, which keep single replaced versions readable.
+//! Tests of pins. A pin keeps the data of one overwritten or deleted object version readable.
 
 use super::splits::{find_key_names, split, trim_until_done};
 use super::{BUCKET, MIB, Replica, delete_command, etag, id, key, put_envelope};
@@ -23,8 +23,8 @@ fn unpin_command(name: &str, version: CommandId, pin: CommandId) -> IndexCommand
     }
 }
 
-/// Stores and deletes an object with the commands `sequence` and `sequence + 1` of lease 1, and
-/// returns its version.
+/// Stores and deletes an object, using sequence numbers `sequence` and `sequence + 1` of lease 1.
+/// Returns the id of the PUT command, which identifies the object's version.
 fn put_and_delete(replica: &mut Replica, sequence: u64, name: &str, size: u64) -> CommandId {
     let version = id(1, sequence);
     replica
@@ -76,7 +76,7 @@ fn pins_end_with_their_lease() {
     let mut replica = Replica::new();
     let kept = put_and_delete(&mut replica, 1, "kept", 7);
     replica.run(id(1, 3), pin_command("kept", kept)).unwrap();
-    // More pins than one command removes.
+    // Create more pins under lease 2 than a single command can clean up once that lease ends.
     let dropped = put_and_delete(&mut replica, 4, "dropped", 100);
     for sequence in 1..=600 {
         let pin = pin_command("dropped", dropped);

@@ -1,4 +1,5 @@
-//! Tests of multipart uploads, and of when replaced data is released.
+//! Tests of multipart uploads, and of when the data of overwritten and deleted objects is released
+//! (freed).
 
 use super::*;
 use tenfour_metadata_client::api::index::{IndexDone, IndexRejection};
@@ -43,7 +44,8 @@ fn replaced_version_is_readable_until_all_read_watermarks_pass_it() {
         (0, 0)
     );
 
-    // Neither an ended lease nor a lease granted after the replacement delays the release.
+    // An ended lease does not delay freeing a deleted object's data, nor does a lease that was
+    // granted after the delete.
     replica.run(id(1, 3), delete_command("k")).unwrap();
     replica
         .publish_watermark(1, 0, replica.applied_index)
@@ -198,7 +200,8 @@ fn complete_upload_is_atomic() {
         replica.run(id(1, 22), abort_command),
         Err(IndexRejection::NoSuchUpload)
     );
-    // The replaced part and the unlisted part are released; the others stay live.
+    // The data of the first copy of part 1, and of part 9, which the completion omitted, is freed.
+    // The other parts stay live.
     replica.release_all();
     let live_bytes: u64 = replica
         .live_bytes()
@@ -226,7 +229,8 @@ fn complete_upload_is_atomic() {
         (view.part_count, offsets),
         (Some(3), vec![10 * MIB, 15 * MIB])
     );
-    // Once the object is deleted and released, no rows remain, and the upload is forgotten.
+    // Once the object is deleted and its data freed, no rows remain, so repeating CompleteUpload
+    // fails.
     replica.run(id(1, 23), delete_command("k")).unwrap();
     assert_eq!(
         replica.run(id(2, 2), complete_command(id(2, 2), "k", upload, &parts)),

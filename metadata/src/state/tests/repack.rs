@@ -1,4 +1,4 @@
-//! Tests of repacking small objects.
+//! Tests of repacking, which rewrites small objects into new stripes.
 
 use super::*;
 use tenfour_metadata_client::api::index::{IndexDone, IndexRejection, NewVersion, RepackPage};

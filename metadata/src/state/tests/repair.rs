@@ -1,5 +1,6 @@
-//! Tests of the commands that repair sends: replacing disks, marking slots as repaired, and
-//! clearing overrides.
+//! Tests of the commands used in repair: replacing disks, marking placement group slots as
+//! repaired, and clearing overrides (entries in a stripe row for shards that are not on their
+//! slot's disk).
 
 use super::cluster::{GroupZero, empty_replica};
 use super::*;
@@ -37,7 +38,8 @@ fn replace_disk(group_0: &mut GroupZero, node: u32, disk: u32) -> DiskId {
     }
 }
 
-/// Returns the disk's slots that still await repair.
+/// Returns the placement group slots that were moved to `disk` and whose shards have not yet been
+/// rebuilt there.
 fn moving_slots(map: &ClusterMap, disk: DiskId) -> Vec<(PlacementGroupId, ShardIndex)> {
     let slots =
         (0..)
@@ -102,8 +104,8 @@ fn lost_disk_is_replaced_in_one_epoch_with_unique_id() {
         );
     }
 
-    // The replacement disk is lost too. The request to replace it uses the originally configured
-    // disk id.
+    // The replacement disk is lost too. The request to replace it still names disk 5, the id that
+    // the node was originally configured with.
     let second_replacement = replace_disk(&mut group_0, 5, 5);
     assert!(second_replacement != first_replacement && second_replacement != other_replacement);
     assert_eq!(
@@ -171,7 +173,8 @@ fn slot_is_marked_repaired_only_by_report_not_older_than_its_move() {
         .unwrap();
     assert_eq!(moving_slots(&load_map(&group_0), replacement), slots[10..]);
 
-    // The remaining slots move away and back, so the earlier repair report no longer applies.
+    // The slots move off the node and back, so a repair report from the earlier epoch is now
+    // ignored.
     group_0.run(set_state(5, NodeState::Out)).unwrap();
     group_0.run(set_state(5, NodeState::Up)).unwrap();
     let map_after_return = load_map(&group_0);
@@ -320,8 +323,9 @@ fn override_is_cleared_only_if_override_and_slot_are_unchanged() {
         initial_overrides[1..]
     );
     let mut send = |command| replica.run(id(0, 0), command);
-    // Nothing is cleared in these cases: the override points to another disk, the stripe is
-    // unknown, the stripe has no overrides, or the slot has moved since the command's epoch.
+    // The next two commands clear nothing. In order, their entries have: a disk other than the
+    // override's, an unknown stripe, a stripe without overrides, and a slot that has moved since
+    // the command's epoch.
     assert_eq!(
         send(clear_overrides_command(
             5,
@@ -386,8 +390,9 @@ fn override_is_relocated_unless_it_changed_meanwhile() {
             shards: shards.iter().map(relocation).collect(),
         }
     };
-    // Nothing changes in these cases: the override points to another disk, the stripe is unknown,
-    // the stripe has no overrides, or the new disk no longer accepts shards.
+    // None of these entries changes anything. In order, they have: an old disk other than the
+    // override's, an unknown stripe, a stripe without overrides, and a new disk that no longer
+    // accepts shards.
     let ineffective_command = relocate_command(&[
         (1, 3, 78, 50),
         (9, 3, 77, 50),

@@ -1,4 +1,4 @@
-//! Tests of the replication queue.
+//! Tests of the queue of object versions that await S3 bucket replication.
 
 use super::splits::{find_key_names, split, trim_until_done};
 use super::{BUCKET, GROUP, Replica, etag, id, key, manifest, stripes};
@@ -16,7 +16,8 @@ use tenfour_types::{Body, CommandId, ConfigVersion, LeaseId, VersionId, VersionR
 
 use ReplicationStatus::{Completed, Failed, Pending};
 
-/// Returns an unused command id. `manifest` uses its sequence number as the version's time.
+/// Returns an unused command id. The `manifest` helper uses the id's sequence number as the
+/// modification time, so later versions are newer.
 fn next_id(replica: &Replica) -> CommandId {
     id(1, replica.applied_index)
 }
@@ -232,7 +233,7 @@ fn task_names_the_newest_replica_of_a_newer_version() {
     }
     let first_tasks = pending_tasks(&replica);
     for (task, replica_id) in first_tasks.iter().zip(["oldest", "middle", "newest"]) {
-        // The second completion is outdated, and so queues the version again.
+        // The second completion carries a stale task revision, so it queues the version again.
         for _ in 0..2 {
             complete(&mut replica, task, replica_id);
         }

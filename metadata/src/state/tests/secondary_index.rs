@@ -48,8 +48,8 @@ fn stripe_rows(replica: &Replica) -> Vec<StripeRow> {
     }
 }
 
-/// Returns the stripe ids from all pages of a `StripesAt` query. Returns `None` until the index has
-/// been backfilled.
+/// Returns the stripe ids from all pages of a `StripesAt` query, or `None` until the secondary
+/// index has been backfilled.
 fn matching_stripes(
     table: &dyn Table,
     selectors: &[StripeSelector],
@@ -87,7 +87,7 @@ fn index_is_backfilled_during_concurrent_changes() {
     for sequence in 41..=80 {
         backfill(&mut replica, 2);
         put(&mut replica, sequence);
-        // Delete rows on both sides of the backfill position.
+        // Delete objects whose stripe rows lie both before and after the backfill cursor.
         for key_number in [sequence - 40, 100 - sequence] {
             replica
                 .run(

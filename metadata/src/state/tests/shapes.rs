@@ -1,5 +1,6 @@
-//! Tests of shortened stripes: their validation, the stripe counts by shape, restriping, and the
-//! feature level that enables them.
+//! Tests of shortened stripes, which have fewer than 10 data shards: their validation, the stripe
+//! counts by shape (number of data shards), rewriting objects into new stripes (restriping), and
+//! the feature level that enables shortened stripes.
 
 use super::cluster::GroupZero;
 use super::*;

@@ -80,8 +80,8 @@ fn assert_consistent(replica: &Replica) {
     assert!(is_stripe_index_consistent(&replica.table).unwrap());
 }
 
-/// Splits the group and returns the child. `concurrent_writes` runs while the usage of the moving
-/// keys is being counted.
+/// Splits the group and returns the child. `concurrent_writes` runs while the parent is counting
+/// the usage of the keys that will move to the child.
 pub(super) fn split(parent: &mut Replica, concurrent_writes: impl FnOnce(&mut Replica)) -> Replica {
     parent.fence(Fence::SplitStarted {
         parent: GROUP,
@@ -179,7 +179,7 @@ fn split_partitions_keys_without_loss_or_duplicates() {
         };
         parent.run(put_id, command).unwrap();
     }
-    // One completed multipart object, and two uploads in progress.
+    // Start three multipart uploads. Complete the first, and leave the other two in progress.
     let upload_ids: Vec<UploadId> = [&child_keys[1], &child_keys[2], &parent_keys[2]]
         .map(|name| {
             let (create_id, part_id) = (next_id(), next_id());
@@ -269,7 +269,8 @@ fn split_partitions_keys_without_loss_or_duplicates() {
     child.run(part_id, command.clone()).unwrap();
     let rejected_id = next_id();
     let misrouted_command = part_command(rejected_id, &child_keys[2], upload_ids[1], 2, 5);
-    // The rejection is not recorded, so that the same command can be resent to the right group.
+    // The parent rejects a part for a key that has moved. It does not record the rejection, so the
+    // same command can be resent to the child.
     for _ in 0..2 {
         let error = parent
             .run(rejected_id, misrouted_command.clone())

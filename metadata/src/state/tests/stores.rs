@@ -1,4 +1,5 @@
-//! Tests that the same commands give the same replies and byte-identical snapshots on every store.
+//! Tests that the same commands give the same replies and byte-identical snapshots on all three
+//! storage engines (memory, fjall and sled).
 
 use super::*;
 use crate::table::{FjallStore, MemoryStore, SledStore, Store, digest, write_snapshot};
@@ -61,7 +62,7 @@ fn apply_workload(store: &impl Store) -> Vec<IndexReply> {
         envelope(id, part_command(id, "big", upload, number, 5 * MIB))
     });
     apply_batch(parts.collect());
-    // A manifest with many parts exercises large values.
+    // A manifest with 900 parts tests the storage of large row values.
     let parts: Vec<_> = (1..=900)
         .map(|number| (number, id(1, 20_000 + u64::from(number)), 5 * MIB))
         .collect();

@@ -56,7 +56,8 @@ fn quota_share_is_enforced_to_the_byte() {
         "a retried command should get its original rejection"
     );
 
-    // When usage is over the share, writes that do not increase usage are still accepted.
+    // When usage already exceeds the group's quota share, writes that do not increase usage are
+    // still accepted.
     set_quota_share(&mut replica, Some(0), Some(0));
     put(&mut replica, 8, "a", 9).unwrap();
     assert_eq!(put(&mut replica, 9, "a", 10), quota_exceeded(0, 1));
@@ -215,7 +216,8 @@ fn upload_with_many_parts_takes_a_whole_backfill_step() {
                 .unwrap();
         }
     }
-    // The first step finds no versions to count. The second counts only the first upload.
+    // The first backfill step finds no object versions to count. The second counts only the first
+    // upload.
     replica.count_usage(4);
     replica.count_usage(4);
     assert_eq!(replica.usage(), None);

@@ -65,7 +65,8 @@ fn common_prefix(key: &str, request: &VersionsRequest) -> Option<String> {
     Some(key[..request.prefix.len() + offset + delimiter.len()].to_owned())
 }
 
-/// Computes a page as S3 defines it, from the ordered list of all versions.
+/// Computes a page as S3 defines it, from the ordered list of all versions. Returns its entries,
+/// and whether more follow.
 fn naive_listing(
     all_versions: &[VersionListEntry],
     request: &VersionsRequest,
@@ -88,7 +89,8 @@ fn naive_listing(
         let marker_order = match version_marker {
             None => None,
             Some(VersionRef::Id(marker_id)) => Some(marker_id.order),
-            // If the null version is gone, all versions of the key are listed again.
+            // If the pagination marker names a null version that no longer exists, all versions of
+            // that key are listed again.
             Some(VersionRef::Null | VersionRef::Foreign(_)) => {
                 Some(null_version_id.map_or(u64::MAX, |null_version_id| null_version_id.order))
             }
@@ -140,8 +142,9 @@ proptest! {
             let VersionListEntry::Version(entry) = index.get(&all_versions) else { unreachable!() };
             let version = VersionRef::Id(entry.attributes.id);
             if marker_kind == 4 {
-                // A client that empties a bucket deletes the listed versions, and continues after
-                // the last one.
+                // Delete the version that the pagination marker names. A client that empties a
+                // bucket does this: it deletes each page of versions, then continues after the last
+                // one.
                 replica.run(id(1, 1000), delete_version(&entry.key, Some(version))).unwrap();
             }
             let version = match marker_kind {
@@ -215,7 +218,7 @@ fn listing_skips_rows_under_common_prefixes_and_deleted_keys() {
     assert_eq!((page.entries.len(), page.is_truncated), (1000, true));
     assert!(counting_table.seek_count.take() <= 5 && counting_table.rows.take() <= 1002);
 
-    // An object listing skips deleted keys without reading them.
+    // An object listing does not read the rows of keys whose current version is a delete marker.
     let list_request = ListRequest {
         bucket: BUCKET,
         prefix: String::new(),

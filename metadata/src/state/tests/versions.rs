@@ -141,7 +141,7 @@ impl Version {
 struct RemovedVersion {
     name: String,
     version: Version,
-    /// Log index of the removal.
+    /// Raft log index of the command that removed the version.
     removal_index: u64,
 }
 
@@ -163,7 +163,8 @@ struct Model {
 
 impl Model {
     /// Applies a command to the model. `assigned_id` is the id that the replica assigned to the new
-    /// version, if the command created one. The model accepts any unused id.
+    /// version, if the command created one. The model does not predict version ids; it only checks
+    /// that the new one sorts as the newest.
     fn apply(
         &mut self,
         envelope: &Envelope<IndexCommand>,
@@ -178,7 +179,8 @@ impl Model {
             return reply.clone();
         }
         self.log_index = log_index;
-        // The model reuses the production code to clamp dates, since that code has its own tests.
+        // The model calls the production code to clamp timestamps, since that code has its own
+        // tests.
         let command = clamp_timestamps(&envelope.command, self.now_ms).into_owned();
         let reply = self.run(
             &Envelope {
@@ -589,7 +591,7 @@ impl Model {
             .any(|version| version.command_id == command_id)
     }
 
-    /// Returns all versions as a listing would.
+    /// Returns the entries that a full version listing should contain.
     fn entries(&self) -> Vec<VersionListEntry> {
         let entries_of_key = |(name, versions): (&String, &Vec<Version>)| {
             let entry = |(position, version): (usize, &Version)| {
@@ -735,8 +737,8 @@ impl Harness {
             .model
             .apply(envelope, assigned_id, self.replica.applied_index);
         if reply != expected {
-            // The replica forgets a completed upload once the resulting version is deleted and
-            // released.
+            // The replies may differ in one case: the replica forgets a completed upload once the
+            // resulting version is deleted and its data freed, whereas the model never forgets it.
             let is_upload_forgotten = match expected {
                 Ok(
                     IndexDone::Completed { version, .. }
@@ -1115,8 +1117,8 @@ impl Harness {
         assert!(events.eq(pending_events), "{:?}", self.model.events);
     }
 
-    /// Releases all removed data, then checks that the stripe table holds exactly the bytes of all
-    /// versions and open uploads.
+    /// Frees the data of all removed versions. Then checks the stripes' live bytes, the bucket's
+    /// usage and the row counts against the model's versions and open uploads.
     fn release_and_check(&mut self) {
         self.replica.release_all();
         let version_bytes: u64 = self
@@ -1302,7 +1304,8 @@ fn retention_expires_only_by_cluster_time() {
     );
     replica.fence(Fence::Time(499));
     assert_eq!(replica.run(id(1, 3), delete()), Err(IndexRejection::Locked));
-    // Commands that are unaware of versioning cannot destroy the locked version either.
+    // `DeleteObject` and `PutObject`, the commands for unversioned buckets, cannot destroy the
+    // locked version either.
     let delete_reply = replica.run(id(1, 4), delete_command("k"));
     assert!(
         matches!(delete_reply, Err(IndexRejection::Malformed(_))),
@@ -1471,9 +1474,10 @@ fn live_bytes_are_correct_when_put_releases_objects_in_same_stripe() {
         }
         put
     };
-    // Queue a large object for release ahead of the small object in the shared stripe. Each command
-    // releases only a limited amount of data. The watermark commands therefore release only part of
-    // the large object, and the later PUTs release the small one.
+    // Delete a large object first, so that it is freed before the small object "a", which is in the
+    // shared stripe. Each command frees only a limited amount of data. The watermark commands
+    // therefore free only part of the large object, and "a" is freed by one of the later PUTs to
+    // the shared stripe.
     let large_put = put_command(id(1, 1), "long", 3000 * MIB, etag(1), Precondition::None);
     replica.run(id(1, 1), large_put).unwrap();
     replica.run(id(1, 2), put(2, "a")).unwrap();

@@ -2,24 +2,27 @@
 //! up.
 //!
 //! The Raft log itself is kept short, for three reasons: a replica reads all of it at startup, sled
-//! needs memory for each row, and sled's file never shrinks. The entries that a replica needs after
-//! an hour offline have therefore been purged from the log, and are read from the archive.
+//! (the database that stores it) needs memory for each row, and sled's file never shrinks. So if a
+//! replica was offline for, say, an hour, the leader has already purged the entries that it missed,
+//! and reads them from the archive instead.
 //!
-//! The archive is a cache, and is never synced. Checksums detect damage from a power failure. If an
-//! entry is missing, the leader sends a snapshot instead. All groups of a process share one size
-//! limit. The oldest segment of any group is evicted first, so that all groups cover about the same
-//! period. On a full disk, even segments being written are evicted.
+//! The archive is a cache, and is never synced to disk. Checksums detect damage from a power
+//! failure. If an entry is missing, the leader sends a snapshot instead. All groups of a process
+//! share one size limit. The oldest segment file of any group is evicted first, so that all groups
+//! cover about the same period. On a full disk, even segments being written are evicted.
 //!
-//! Invariant: a group's segments hold only committed entries of a single log. To ensure this, only
-//! applied entries are written, and a new replica removes any existing archive. The invariant
-//! matters because a wrong entry could go unnoticed: once a follower has committed an index, it
-//! does not compare a received entry with its own.
+//! Invariant: a group's segments hold only committed entries, all from the same Raft log history.
+//! To ensure this, only applied entries are written, and a new replica removes any existing
+//! archive. The invariant matters because a wrong entry could go unnoticed: once a follower has
+//! committed an index, it does not compare a received entry with its own.
 //!
 //! On-disk layout: each segment is a file `archive/<group>-<index of the first entry>.entries` in
-//! the log store directory, and holds a sequence of records:
-//! ```text
-//! length u32 of the entry, CRC-32C u32 of group (u16), index (u64) and entry, entry (postcard); numbers are little-endian
-//! ```
+//! the log store directory, and holds a sequence of records. Numbers are little-endian. Each record
+//! consists of:
+//!
+//! 1. the length of the encoded entry (u32);
+//! 2. the CRC-32C (u32) of the group id (u16), the log index (u64) and the encoded entry;
+//! 3. the entry, encoded with postcard.
 
 mod reader;
 mod segments;
@@ -54,7 +57,7 @@ struct ArchiveState {
     /// Exclusive upper bound of the readable log indexes.
     end_index: AtomicU64,
     /// The archive holds every entry in `start_index..end_index`, unless segments have been
-    /// evicted.
+    /// evicted. `u64::MAX` before this process's first append, and after a write error.
     start_index: AtomicU64,
 }
 
@@ -85,9 +88,10 @@ impl GroupArchive {
         }))
     }
 
-    /// Appends consecutive committed entries. If a snapshot left a gap before them, the group's
-    /// earlier segments are discarded. Blocks for the write but does not sync. A write error is
-    /// only logged, and the entries are not archived.
+    /// Appends consecutive committed entries. If they do not directly follow the last archived
+    /// entry, as happens after a snapshot is installed, the group's earlier segments are discarded.
+    /// Blocks for the write but does not sync. On a write error, logs it and archives nothing for
+    /// `WRITE_ERROR_BACKOFF`.
     pub(crate) fn append(&self, entries: &[Entry]) {
         let (state, mut writer) = (&*self.0, self.0.writer.lock());
         let is_paused = writer
@@ -302,7 +306,8 @@ mod tests {
             ),
             (vec![], vec![90, 91])
         );
-        // A gap across a restart is only detected while reading.
+        // A gap that spans a restart is not detected on append, so the earlier entries are kept.
+        // Reading stops at the gap.
         drop(archive);
         let archive = GroupArchive::new(1, open_segments(dir.path(), 1 << 30));
         archive.append(&[entry(200, 10)]);

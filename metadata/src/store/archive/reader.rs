@@ -11,8 +11,8 @@ const BUFFER_BYTES: usize = 256 << 10;
 /// Maximum encoded size of an entry.
 const ENTRY_BYTES_MAX: usize = 2 * RAFT_ENTRY_BYTES_MAX;
 
-/// Reads archived entries. Keeps its file position between calls, so that sequential reads need no
-/// search.
+/// Reads archived entries. Keeps its file position between calls, so that sequential reads do not
+/// have to scan the segment from its start.
 pub(crate) struct ArchiveReader {
     archive: GroupArchive,
     open_segment: Option<OpenSegment>,

@@ -11,17 +11,18 @@ use std::time::{Duration, Instant, SystemTime};
 
 const ARCHIVE_DIR_NAME: &str = "archive";
 const SEGMENT_EXTENSION: &str = ".entries";
-/// The archive is limited to `1 / FREE_SPACE_DIVISOR` of the disk space that would be free without
-/// it.
+/// The archive may use at most `1 / FREE_SPACE_DIVISOR` of the sum of the disk's free space and the
+/// archive's own size.
 const FREE_SPACE_DIVISOR: u64 = 16;
-/// Interval between free space checks while the archive is not growing.
+/// Minimum interval between the free space checks made by `pin_from`, which enforce the limit even
+/// when no segments are being created.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The group id, and the log index of the segment's first entry.
 type SegmentId = (u16, u64);
 
-/// The segments of all groups. A reader that has a segment open can keep reading it after it is
-/// evicted. However, a segment that is evicted while it is being written is truncated.
+/// The segment files of all groups. Eviction unlinks a file, so a reader that has it open can keep
+/// reading. The exception is a segment that is still being written: eviction also truncates it.
 pub(crate) struct Segments {
     dir: PathBuf,
     bytes_max: AtomicU64,
@@ -43,7 +44,7 @@ struct Segment {
 }
 
 impl Segments {
-    /// Loads the segments in a log store directory. Writes are disabled until
+    /// Lists the existing segment files of the log store in `log_dir`. Archiving is disabled until
     /// [`Segments::set_limit`] is called.
     pub(crate) fn open(log_dir: &Path) -> Self {
         let (dir, mut inventory) = (log_dir.join(ARCHIVE_DIR_NAME), SegmentInventory::default());
@@ -160,8 +161,8 @@ impl Segments {
             .map(|((_, first_index), _)| *first_index)
     }
 
-    /// Finds the segment that would hold `index`. Returns the first index of that segment and of
-    /// the following segment, if there is one.
+    /// Finds the segment that would hold log index `index`. Returns the first log index of that
+    /// segment, and that of the following segment if there is one.
     pub(super) fn find(&self, group_id: u16, index: u64) -> Option<(u64, Option<u64>)> {
         let inventory = self.inventory.lock();
         let (_, first_index) = *inventory
@@ -278,8 +279,8 @@ impl SegmentInventory {
             .map(|((id, _), _)| *id)
     }
 
-    /// Returns the oldest non-empty segment. Called only when each group's sole remaining segment
-    /// is the one being written.
+    /// Returns the oldest non-empty segment. The caller has already evicted all closed segments, so
+    /// this is a segment that is being written.
     fn oldest_open_segment(&self) -> Option<SegmentId> {
         let candidates = self
             .segments

@@ -1,5 +1,5 @@
-//! Runs openraft's storage test suite on the log store and state machine, with both group 0's sled
-//! tables and the other groups' fjall tables.
+//! Runs openraft's storage test suite on the log store and state machine, once for group 0, whose
+//! tables are in sled, and once for another group, whose tables are in fjall.
 
 use crate::raft::{StateMachine, Tables};
 use crate::raft_types::{StorageError, TypeConfig};

@@ -1,14 +1,15 @@
-//! Reports moved slots as complete, unless that would reduce a stripe's fault tolerance.
+//! Reports the moves of placement group slots as complete, unless that would reduce a stripe's
+//! fault tolerance.
 //!
-//! A stripe written while a node was down has misplaced shards, so one node holds several of its
-//! shards. In a small cluster, a slot may move to that same node before the misplaced shards are
-//! back on their home disks. The node would then hold more shards than the stripe can afford to
-//! lose.
+//! A stripe that was written while a node was down has misplaced shards (shards outside their home
+//! disks), so some other node holds several of its shards. In a small cluster, a slot may move to
+//! that same node before the misplaced shards are back on their home disks. The node would then
+//! hold more shards than the stripe can afford to lose.
 //!
-//! The slot's completion is therefore deferred, and the slot keeps its previous disks, until the
-//! misplaced shards are back on their home disks. A round waits only briefly for that; the next
-//! round checks again. The shards of an unrecoverable stripe stay misplaced forever. A slot that is
-//! blocked only by such stripes is therefore reported as complete after a timeout.
+//! The slot's completion is therefore deferred until the misplaced shards are back on their home
+//! disks. Meanwhile, the slot's previous disks keep their copies. A round waits only briefly; the
+//! next round checks again. The shards of an unrecoverable stripe stay misplaced forever, so a slot
+//! that makes no progress for `STUCK_TIMEOUT` is reported as complete anyway.
 
 use super::super::RoundError;
 use super::super::assignment::RepairAssignment;
@@ -22,7 +23,7 @@ use tenfour_metadata_client::api::index::StripeSelector;
 use tenfour_types::{DiskId, Epoch, PlacementGroupId, Scaled, ShardIndex};
 use tokio::time::{Instant, sleep};
 
-/// Maximum number of slots per command.
+/// Maximum number of slots in one `SlotsRepaired` command.
 const SLOTS_PER_COMMAND_MAX: usize = 1024;
 /// Maximum time that one round waits for misplaced shards to return to their home disks.
 const MISPLACED_WAIT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -31,14 +32,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// decreased for this long.
 const STUCK_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// Slots of this node, with their disks.
+/// Placement group slots that are moving to this node, each with its destination disk.
 type SlotDisks = BTreeMap<(PlacementGroupId, ShardIndex), DiskId>;
 /// For each slot, the number of stripes that would lose fault tolerance if the slot were reported
 /// as complete.
 type WeakenedStripeCounts = BTreeMap<(PlacementGroupId, ShardIndex), usize>;
 
 /// Slots whose completion is deferred, kept between rounds. For each slot, stores the lowest number
-/// of blocking stripes seen so far, and when that number was first seen.
+/// of blocking stripes (those that completion would weaken) seen so far, and when that number was
+/// first seen.
 #[derive(Default)]
 pub(in crate::repair) struct DeferredSlots(
     Mutex<BTreeMap<(PlacementGroupId, ShardIndex), (usize, Instant)>>,
@@ -71,7 +73,9 @@ impl DeferredSlots {
 }
 
 impl Round<'_> {
-    /// Reports the finished slots as complete. `full_disks` holds the disks with no free space.
+    /// Reports the assignment's moving slots, except `unfinished_slots`, as complete. Defers those
+    /// whose completion would weaken a stripe. `full_disks` holds the disks that are full or
+    /// unhealthy.
     pub(super) async fn complete_slots(
         &self,
         assignment: &RepairAssignment<'_>,
@@ -134,7 +138,7 @@ impl Round<'_> {
     ) -> Result<WeakenedStripeCounts, RoundError> {
         let metadata = &self.worker.metadata;
         let map = metadata.refresh_map().await?;
-        // Skip slots whose previous disks are lost, since deferring them gains nothing.
+        // Skip slots whose previous disks are lost: deferring such a slot would preserve no copy.
         let has_guaranteed_holder = |(group, index): &&(PlacementGroupId, ShardIndex)| {
             map.placement_group(*group)
                 .is_some_and(|row| map.guaranteed_holder(row.slot(*index)).is_some())

@@ -18,12 +18,12 @@ use tenfour_types::shard_service::ShardError;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Copies per index page.
+/// Number of shard copies that are listed from the shard index at a time.
 const PAGE_COPIES: usize = 256;
 /// A cycle is paced to finish within this fraction (numerator, denominator) of the configured scrub
 /// period, which leaves slack for delays.
 const CYCLE_TIME_FRACTION: (u64, u64) = (4, 5);
-/// Minimum scrub rate. A nearly empty disk therefore finishes its cycle early.
+/// Minimum rate of a scheduled cycle. A nearly empty disk therefore finishes its cycle early.
 const BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 /// While the disk serves requests, scrub pauses after each copy for this multiple of the copy's
 /// read time.
@@ -32,8 +32,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Interval between checks whether a scheduled cycle is due. An operator's request is noticed
 /// immediately.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Scrub pauses while more than this many bad shards await repair. If repair makes no progress,
-/// scrub waits at most `REPAIR_WAIT_MAX` in total per cycle.
+/// Scrub pauses while more than `PENDING_REPAIRS_MAX` bad shards await repair. Time in which repair
+/// makes no progress counts against a budget of `REPAIR_WAIT_MAX` per cycle; once that is spent,
+/// scrub no longer pauses.
 const PENDING_REPAIRS_MAX: usize = 1024;
 const REPAIR_WAIT_MAX: Duration = Duration::from_secs(600);
 /// Interval between checkpoints.
@@ -65,7 +66,8 @@ pub(super) struct Scrubber {
     table_scan: Option<TableScan>,
     /// How much longer this cycle may wait while repair makes no progress.
     repair_wait_budget: Duration,
-    /// When the scrubber started, and the disk's accumulated uptime at that moment, in seconds.
+    /// The time at which this scrubber started, and the disk's total uptime over all earlier runs,
+    /// in seconds.
     uptime_base: (Instant, u64),
     last_checkpoint_at: Instant,
     /// Total size of the disk's copies, in bytes.
@@ -281,8 +283,8 @@ impl Scrubber {
     }
 
     /// Saves a checkpoint, at most once per `CHECKPOINT_INTERVAL`. While bad shards await repair,
-    /// saves a position from before they were found. Bad shards are listed only in memory, so after
-    /// a restart scrub must find them again.
+    /// the checkpoint keeps a position from before they were found: the list of bad shards is only
+    /// in memory, so scrub must find them again after a restart.
     async fn save_checkpoint_if_due(&mut self) {
         if self.last_checkpoint_at.elapsed() < CHECKPOINT_INTERVAL {
             return;

@@ -1,9 +1,9 @@
 //! Compares the stripe table with the disk's index, to find shards that are missing from the disk.
 //!
-//! A shard is reported missing only after a second check. That check reads the stripe row again.
-//! Under the newest map, the row must still place the shard on this disk, and the index must still
-//! lack the shard. A shard is durable before any row references it, so a shard that is being
-//! written is never mistaken for lost. Slots that are still moving are left to repair.
+//! A shard is reported missing only after a second check, with a freshly read stripe row and the
+//! newest map: the row must still place the shard on this disk, and the index must still lack it. A
+//! shard is durable before any row references it, so a shard that is being written is never
+//! mistaken for lost. Shards of placement group slots that are still moving are left to repair.
 
 use super::{ScrubError, Scrubber};
 use crate::scrub::progress::Finding;
@@ -17,8 +17,8 @@ use tokio::time::{Instant, sleep};
 /// A scan of the rows that may have shards on the disk.
 pub(super) struct TableScan {
     rows: RowScan,
-    /// Shards that the last page of rows lists but the index lacks. They have yet to be checked a
-    /// second time.
+    /// Shards that the last page of rows places on this disk but that its index lacks.
+    /// `confirm_missing` has not checked them yet.
     missing_keys: Vec<ShardKey>,
 }
 

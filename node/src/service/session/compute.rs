@@ -1,5 +1,5 @@
-//! Reconstructs a lost shard from ten others on a peer's behalf, and sends it as if it were a local
-//! shard.
+//! Reconstructs a lost shard from ten others on a peer's behalf, and sends it to the peer like the
+//! result of a fetch.
 //!
 //! This is best effort: a peer whose request is rejected reconstructs the shard itself. This node
 //! therefore rejects a request instead of waiting for memory.
@@ -12,8 +12,9 @@ use tenfour_types::limits::SHARD_BYTES_MAX;
 use tenfour_types::shard_service::{FromNode, ShardError};
 use tenfour_types::{ShardIndex, StripeRow};
 
-/// Reconstruction leaves `1 / RESERVE_DIVISOR` of the staging memory free. Otherwise two nodes that
-/// reconstruct for each other could deadlock on memory, and block clients too.
+/// Reconstructions are rejected unless `1 / MEMORY_RESERVE_DIVISOR` of the staging memory stays
+/// free. Otherwise two nodes that reconstruct for each other could deadlock on memory, and block
+/// clients too.
 const MEMORY_RESERVE_DIVISOR: usize = 8;
 
 impl Session {

@@ -17,7 +17,7 @@ use tenfour_types::shard_service::{
     BlockRange, FETCH_MANY_BYTES_MAX, FETCH_MANY_RANGES_MAX, FromNode, ShardError, ShardTable,
 };
 
-/// A request whose reads are in progress.
+/// A `FetchMany` request whose reads are in progress.
 struct PendingBatch {
     request_id: u32,
     destination: Remote,

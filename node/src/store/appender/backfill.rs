@@ -1,8 +1,9 @@
-//! Applies backfill batches (records scanned from unindexed segments) to the index. The appender
-//! does this between group commits, because no other thread may change the index.
+//! Adds the records that a background rebuild has scanned from unindexed segments (*backfill*
+//! batches) to the shard index. The appender thread does this between group commits, because no
+//! other thread may change the index.
 //!
-//! Invariant: the gap (the unindexed range of the log) shrinks only by applying a batch that was
-//! scanned for that exact gap. Comparing the gap's bounds is not enough: if the index is damaged
+//! Invariant: the *gap* (the unindexed range of the log) shrinks only by applying a batch that was
+//! scanned for that same gap. Comparing the gap's bounds is not enough: if the index is damaged
 //! during the scan, its rebuild restarts, and the new gap may have the same bounds. So
 //! `Index::generation`, which changes with every rebuild, is compared as well.
 
@@ -29,9 +30,9 @@ pub(in crate::store) struct BackfillBatch {
 }
 
 impl<D: Disk, M: RecordMemory> Appender<D, M> {
-    /// Adds the batch to the index. Returns tombstones for scanned records that a newer write
-    /// superseded while they were unindexed. Without these tombstones, a later index rebuild would
-    /// resurrect the old copies once the new ones are deleted.
+    /// Adds the batch to the index. Returns tombstones for the scanned records whose shards were
+    /// written again while those records were unindexed. Without these tombstones, deleting the new
+    /// copy and then rebuilding the index would resurrect the old copy.
     pub(super) fn apply_backfill(
         &self,
         batch: BackfillBatch,
@@ -73,7 +74,8 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         Ok(tombstones)
     }
 
-    /// Takes a checkpoint once the gap is empty. That checkpoint marks the index as complete.
+    /// Starts a checkpoint if the rebuild has no unindexed records left. That checkpoint marks the
+    /// index as complete.
     pub(super) fn checkpoint_if_backfilled(&self) {
         if self.shared.index.is_partial() && self.shared.space.lock().gap.is_none() {
             self.start_checkpoint();

@@ -2,9 +2,10 @@
 //! then acknowledged.
 //!
 //! Each step has its own type: a [`Batch`] is in memory, a [`WrittenBatch`] is written, a
-//! [`FlushedBatch`] is synced, and a [`ConfirmedBatch`] is durable. A successful response requires
-//! a [`Durable`] token, which is available only after [`FlushedBatch::confirm`]. Code that
-//! acknowledges too early therefore does not compile.
+//! [`FlushedBatch`] has been through `fdatasync`, and for a [`ConfirmedBatch`] the disk's directory
+//! is also known to still exist. A successful response requires a [`Durable`] token, which is
+//! available only after [`FlushedBatch::confirm`]. Code that acknowledges too early therefore does
+//! not compile.
 
 use crate::disk::{Disk, Engine};
 use crate::store::index::IndexRow;
@@ -30,7 +31,7 @@ pub struct StoreOutcome<M> {
 }
 
 /// Receives the outcome of a shard write. The callback runs once, on a storage thread, so it must
-/// only forward the outcome.
+/// not block or do more than forward the outcome.
 pub type StoreCallback<M> = Box<dyn FnOnce(StoreOutcome<M>) + Send>;
 /// Receives the outcome of a deletion, under the same rules as [`StoreCallback`].
 pub type DeleteCallback = Box<dyn FnOnce(Result<Durable, ShardError>) + Send>;
@@ -40,7 +41,8 @@ pub(in crate::store) struct Batch<F, M> {
     pub(in crate::store) position: Option<BatchPosition<F>>,
     records: Vec<PendingWrite<M>>,
     keys: HashSet<ShardKey>,
-    /// Writes of shards that are already durable, or already in `records`.
+    /// Writes of shards that are already on the disk, or already in `records`. They write nothing,
+    /// and are acknowledged with the batch.
     duplicates: Vec<(M, StoreCallback<M>)>,
     bytes: usize,
 }
@@ -244,8 +246,8 @@ impl<M> FailedBatch<M> {
     }
 }
 
-/// Writes and flushes internally generated records (tombstones and relocated shards). `operation`
-/// describes the write in error messages.
+/// Writes and flushes records that the store generates itself: tombstones, and shards moved by
+/// compaction. A failure poisons the disk, with `operation` as the description of what failed.
 pub(in crate::store) fn write_durably<D: Disk>(
     engine: &mut D::Engine,
     shared: &Shared<D>,

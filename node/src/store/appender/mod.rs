@@ -1,8 +1,8 @@
-//! The appender thread: takes all queued jobs, allocates space for them, and commits them as a
-//! group.
+//! The appender thread, the only writer of a disk's log: takes all queued jobs, allocates log space
+//! for them, and writes them in one group commit.
 //!
 //! The next batch accumulates while the current one is flushed, so batches grow with the load, and
-//! a single record never waits for others.
+//! the appender never delays a record to wait for more.
 //!
 //! Invariants: sequence numbers increase with log position; a batch never spans two segments; and a
 //! segment is flushed before anything is written to the next one.
@@ -38,17 +38,18 @@ use tenfour_types::shard_service::ShardError;
 const BATCH_JOBS_MAX: usize = 256;
 /// A batch is committed as soon as it reaches this size.
 pub(super) const BATCH_BYTES_MAX: usize = 16 << 20;
-/// The result of `Appender::allocate`: the batch to continue with, and the allocated segment
-/// number, offset and stamp. The batch is a new one if the old one had to be committed.
+/// The result of `Appender::allocate`: the batch to continue with, and the allocation's segment
+/// number, offset and `Stamp` (the prefix that ties a record to its log position). The batch is a
+/// new one if the old one had to be committed.
 type AllocationResult<F, M> = (Batch<F, M>, Result<(u32, u32, Stamp), ShardError>);
 
 pub(super) enum AppendJob<M> {
     Store(VerifiedRecord<M>, StoreCallback<M>),
     Delete(Vec<ShardKey>, DeleteCallback),
-    /// Records relocated by the disk's compactor.
+    /// Records and tombstones that the compactor wants appended to the log again.
     Move(MoveBatch, MoveResultSender),
-    /// Records that the compactor scanned from unindexed segments. Without a batch, the appender
-    /// only takes a checkpoint if one is due.
+    /// Records that the compactor thread scanned from unindexed segments during an index rebuild.
+    /// With `None`, the appender only takes a checkpoint if one is due.
     Backfill(Option<BackfillBatch>, MoveResultSender),
 }
 
@@ -75,7 +76,8 @@ pub(super) struct Appender<D: Disk, M> {
     pub(super) engine: D::Engine,
     queue: Arc<Queue<AppendJob<M>>>,
     pub(super) next_sequence: u64,
-    /// Offsets of the torn records that recovery found in the active segment.
+    /// Offsets of the torn (partly written) records that recovery found in the segment that was
+    /// being written.
     torn_offsets: Vec<u32>,
 }
 
@@ -120,8 +122,8 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
 
     fn append(&mut self, jobs: &mut Vec<AppendJob<M>>) {
         let mut batch = Batch::new();
-        // Apply backfill jobs first, because any shard written in this batch is newer than the
-        // scanned records.
+        // Apply backfill jobs first: the scanned records are older than any shard written in this
+        // batch, and the index must see them in that order.
         jobs.sort_by_key(|job| !matches!(job, AppendJob::Backfill(..)));
         for job in jobs.drain(..) {
             match job {
@@ -161,7 +163,9 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         self.commit(batch);
     }
 
-    /// Adds a record to the batch, or to its duplicates if the shard is already stored.
+    /// Adds a record to the batch. If the shard is already stored and not marked as damaged, adds
+    /// it as a duplicate, which is acknowledged without being written. Returns the batch to
+    /// continue with.
     fn store(
         &mut self,
         mut batch: Batch<D::File, M>,
@@ -220,8 +224,8 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         batch
     }
 
-    /// Allocates `length` bytes directly after the batch. If they do not fit there, commits the
-    /// batch first.
+    /// Allocates `requested_bytes` of the log, directly after the batch's records. If they do not
+    /// fit there, commits the batch first and continues with a new one.
     pub(super) fn allocate(
         &mut self,
         mut batch: Batch<D::File, M>,
@@ -239,8 +243,8 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             if self.shared.index.is_broken() {
                 return (batch, Err(ShardError::Overloaded));
             }
-            // The in-memory index is full and cannot be checkpointed, so no further append can be
-            // indexed.
+            // The index holds its maximum of in-memory rows and cannot checkpoint them to disk, so
+            // no further record could be indexed.
             if self.shared.index.recent_row_count() >= ROWS_IN_MEMORY_MAX
                 && self.shared.space.lock().is_checkpoint_blocked
             {
@@ -294,7 +298,8 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
     /// acknowledges the writes.
     ///
     /// A crash before the flush leaves nothing, or torn records that the recovery scan skips. A
-    /// later crash leaves complete but unacknowledged records, which may not be in the index yet.
+    /// crash after the flush leaves complete but unacknowledged records, which may not be in the
+    /// index yet.
     fn commit(&mut self, batch: Batch<D::File, M>) {
         if batch.is_empty() {
             return;
@@ -350,8 +355,8 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         for key in keys {
             match self.shared.locate(key) {
                 Ok(row) => deleted_rows.push((*key, row)),
-                // If the key still has an index row, that row points into a removed or reused
-                // segment, so drop it.
+                // The copy does not exist. Any index row that remains for it points into a removed
+                // or reused segment, so remove the row.
                 Err(ShardError::NotFound | ShardError::Damaged) => {
                     self.shared.index.apply([(*key, None)]);
                 }
@@ -380,12 +385,12 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
     }
 
     /// Zeroes the headers of the torn records that recovery found. Must run before anything is
-    /// appended.
+    /// appended. If the node crashes while erasing, the segment is still the log's last one, so
+    /// recovery finds the torn records again.
     ///
-    /// Writing tombstones for them instead would be unsafe. A later index rebuild would first let
-    /// the torn record supersede the good copy, and then apply the tombstone, which would lose the
-    /// shard. If the node crashes while erasing, the segment is still the last one, so recovery
-    /// finds the torn records again.
+    /// Writing tombstones for them instead would be unsafe. In a later index rebuild, a torn record
+    /// would supersede an earlier, intact copy of the same shard, and the tombstone would then
+    /// delete the shard.
     fn erase_torn_records(&mut self) -> std::io::Result<()> {
         let torn_offsets = std::mem::take(&mut self.torn_offsets);
         let file = self

@@ -15,7 +15,7 @@ use std::sync::mpsc::SyncSender;
 use tenfour_types::record::Stamp;
 use tenfour_types::shard_service::ShardError;
 
-/// A verified record and its current location.
+/// A verified record that is to be moved, and the index row of its current location.
 pub(in crate::store) struct MovedRecord {
     pub(in crate::store) row: IndexRow,
     pub(in crate::store) record: VerifiedRecord<AlignedBuffer>,
@@ -26,8 +26,8 @@ pub(in crate::store) struct MovedRecord {
 pub(in crate::store) struct MoveBatch {
     /// The records' total size must fit in one segment.
     pub(in crate::store) records: Vec<MovedRecord>,
-    /// Tombstones for the old copies of records that were already moved durably, and tombstones
-    /// that are themselves being relocated.
+    /// Tombstones for the old copies of records that earlier batches moved, and still needed
+    /// tombstones from the segment that is being emptied.
     pub(in crate::store) tombstones: Vec<Tombstone>,
 }
 
@@ -37,8 +37,8 @@ pub(in crate::store) type MoveResultSender = SyncSender<Result<Vec<Tombstone>, S
 
 impl<D: Disk, M: RecordMemory> Appender<D, M> {
     pub(super) fn relocate(&mut self, move_batch: MoveBatch) -> Result<Vec<Tombstone>, ShardError> {
-        // Do not compact during an index rebuild: the backfill could index a copy after the copy's
-        // tombstone was applied.
+        // Do not compact during an index rebuild: the rebuild could scan an old copy after that
+        // copy's tombstone was applied, and so resurrect it.
         if self.shared.index.is_partial() {
             return Err(ShardError::Overloaded);
         }

@@ -1,9 +1,9 @@
 //! Backfill: scans unindexed segments into the index while the disk keeps serving requests.
 //!
 //! Segments are scanned in write order, so that later copies supersede earlier ones and tombstones
-//! find the copies they delete. While requests are arriving, the scan pauses regularly, so that
-//! they get most of the disk's time. The appender applies the scanned records. Checkpoints record
-//! the progress, so the scan resumes after a restart.
+//! find the copies they delete. The appender applies the scanned records to the index. While
+//! foreground requests are arriving, the scan pauses regularly to leave them most of the disk's
+//! time. Checkpoints record the progress, so the scan resumes after a restart.
 //!
 //! Invariant: nothing is scanned until the appender has erased any torn records left by a crash.
 
@@ -24,8 +24,8 @@ use tenfour_types::shard_service::ShardError;
 
 /// Shards per backfill batch. Shard writes wait while a batch is applied.
 const SHARDS_PER_BATCH: usize = 256;
-/// How long the scan runs between pauses. If requests arrived during the slice, the scan pauses for
-/// `PAUSE_FACTOR` times the slice's duration.
+/// How long the scan runs between pauses. If foreground requests arrived during a slice, the scan
+/// then pauses for `PAUSE_FACTOR` times the slice's duration, up to `PAUSE_MAX`.
 const TIME_SLICE: Duration = Duration::from_millis(20);
 const PAUSE_FACTOR: u32 = 3;
 const PAUSE_MAX: Duration = Duration::from_secs(1);
@@ -35,7 +35,8 @@ const SCAN_ATTEMPTS_MAX: u32 = 3;
 const UNREADABLE_SEGMENTS_MAX: usize = 8;
 /// Delay after an error, or while too many rows await a checkpoint.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// Maximum number of pending tombstones kept in memory.
+/// Maximum number of tombstones that backfill queues in `pending_tombstones` for the compactor to
+/// write. Any further ones are discarded.
 const PENDING_TOMBSTONES_MAX: usize = 64 << 10;
 
 type AppendQueue<M> = Queue<AppendJob<M>>;
@@ -92,7 +93,8 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             self.shared.rebuild_progress.record_segment_scanned();
         }
         if let Some(gap) = remaining_gap {
-            // The rest of the gap has no segments, so clear the gap with an empty batch.
+            // No segments exist in the rest of the gap (the unindexed range of the log), so close
+            // it with an empty batch.
             let empty_batch = BackfillBatch {
                 gap,
                 generation: index_generation,
@@ -106,8 +108,8 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         Ok(())
     }
 
-    /// Scans a segment into the index. A partly unreadable segment stays in the gap, unless this is
-    /// the last attempt.
+    /// Scans a segment into the index. A partly unreadable segment stays in the gap (the unindexed
+    /// range of the log), so that it is scanned again, unless this is the last attempt.
     fn backfill_segment(
         &mut self,
         (gap, index_generation): (Gap, u64),

@@ -38,9 +38,9 @@ impl Index {
         loop {
             let checkpoint_count = self.checkpoint_count();
             let page = self.read_page_once(cursor, limit)?;
-            // Retry if a checkpoint moved rows from memory to fjall during the read, since both the
-            // fjall scan and the in-memory scan may have missed those rows. Retries are rare: a
-            // checkpoint happens only every few thousand rows.
+            // Retry if a checkpoint moved rows from memory to the on-disk database (fjall) during
+            // the read, since both the database scan and the in-memory scan may have missed those
+            // rows. Retries are rare: a checkpoint happens only every few thousand rows.
             if self.checkpoint_count() == checkpoint_count {
                 return Ok(page);
             }

@@ -1,9 +1,10 @@
-//! The index's files: a fjall database, any part of which may be corrupt.
+//! The shard index's files: a database of fjall, an embedded LSM key-value store. Any part of it
+//! may be corrupt.
 //!
 //! fjall detects most corruption by checksum when it reads the data, possibly long after opening,
-//! and then returns an error or panics. But a damaged journal can lose the last rows of one
-//! keyspace without any error. To detect that, each checkpoint is written to both keyspaces (`rows`
-//! and `meta`), and is valid only if the two copies agree.
+//! and then returns an error or panics. But damage to fjall's write-ahead journal can lose the last
+//! rows of one keyspace without any error. To detect that, each checkpoint's marker is written to
+//! both keyspaces (`rows` and `meta`), and is valid only if the two copies agree.
 //!
 //! Invariant: nothing here panics, whatever the files contain.
 
@@ -111,8 +112,9 @@ impl IndexFiles {
             .and_then(|value| Checkpoint::from_bytes(&value)))
     }
 
-    /// Returns whether the `rows` keyspace still has all rows of the last checkpoint. If an older
-    /// release wrote the checkpoint, only the loss of all rows is detected.
+    /// Returns whether the `rows` keyspace still has all rows of the last checkpoint. Older
+    /// releases did not copy the checkpoint marker into `rows`, so for their checkpoints this
+    /// detects only the loss of all rows.
     pub(super) fn is_complete(&self) -> Result<bool, fjall::Error> {
         let checkpoint_bytes = self.load_value(CHECKPOINT_KEY)?;
         self.with_database(|db| match checkpoint_bytes {
@@ -152,7 +154,7 @@ impl IndexFiles {
             let mut rows = Vec::new();
             for row in db.rows_keyspace.range(start_key..) {
                 let (key, value) = row.into_inner()?;
-                // Skip the checkpoint row.
+                // Skip the checkpoint marker, the only entry whose key is not a `ShardKey`.
                 if let Some(key) = ShardKey::from_bytes(&key) {
                     rows.push((key, value.to_vec()));
                 }

@@ -1,15 +1,16 @@
-//! The index's record types and their encodings.
+//! The shard index's entry types and their encodings.
 
 use crate::store::fields::FieldReader;
 use crate::store::segment::SegmentHeader;
 
 const FORMAT_VERSION: u8 = 1;
 /// Format version of checkpoints and summaries that include segment headers. Older releases cannot
-/// decode this version, so they rebuild the index. They must not use it as is, because they would
-/// start segment generations without recording them in the checkpoint.
+/// decode this version, so they rebuild the index. That is intended: they would start segment
+/// generations without recording them, which would leave the checkpointed headers out of date.
 const VERSION_WITH_HEADERS: u8 = 2;
-/// Format version of checkpoints that include a gap. Older releases rebuild such an index too;
-/// otherwise they would treat unscanned segments as dead.
+/// Format version of checkpoints that include a [`Gap`]. Older releases cannot decode this version
+/// either, and rebuild the index. Otherwise they would treat the unscanned segments as having no
+/// live records.
 const VERSION_WITH_GAP: u8 = 3;
 
 /// The location of a shard copy.
@@ -23,11 +24,13 @@ pub struct IndexRow {
     pub sequence: u64,
 }
 
-/// The log position up to which all rows are in fjall.
+/// A position in a disk's log. In a checkpoint, all records before this position are indexed in the
+/// on-disk database (fjall).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub(in crate::store) struct Position {
-    /// The order of the segment's generation. A generation is one use of a segment file, and a disk
-    /// numbers its generations in write order.
+    /// The order (sequence number) of the segment's generation. Segment files are recycled, and
+    /// each use of one is a generation. A disk numbers its generations in the order in which it
+    /// writes them.
     pub(in crate::store) order: u64,
     /// Offset in that segment.
     pub(in crate::store) offset: u32,
@@ -43,7 +46,8 @@ pub(in crate::store) struct Gap {
     pub(in crate::store) first_order: u64,
     /// Order of the last unindexed generation.
     pub(in crate::store) last_order: u64,
-    /// End of the gap in the last segment. Later records were written after the rebuild started.
+    /// The offset in the last generation's segment at which the unindexed records end. Later
+    /// records were written after the rebuild started, and are indexed.
     pub(in crate::store) end_offset: u32,
 }
 
@@ -70,13 +74,15 @@ pub(in crate::store) struct LiveStats {
     pub(in crate::store) bytes: u64,
 }
 
-/// The log position up to which the rows are stored in fjall, and the disk that the rows belong to.
+/// A checkpoint's marker: the log position up to which the index rows are stored in fjall, and the
+/// disk that they belong to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::store) struct Checkpoint {
     pub(in crate::store) disk_generation: u64,
     pub(in crate::store) position: Position,
     /// The segment summaries include the header of every generation whose order is below this
-    /// value. `None` (no headers are included) as long as an older release may still open the disk.
+    /// value. `None` if they include no headers, which is the case while the cluster's feature
+    /// level still allows an older release to open the disk.
     pub(in crate::store) headers_below_order: Option<u64>,
     /// The unindexed part of the log before `position`.
     pub(in crate::store) gap: Option<Gap>,
@@ -128,8 +134,8 @@ fn fields_after_version(bytes: &[u8]) -> Option<FieldReader<'_>> {
     (*version == FORMAT_VERSION).then_some(FieldReader(body))
 }
 
-/// Length of a checkpoint written by an older release. Such a checkpoint is stored in only one
-/// keyspace.
+/// Length of a checkpoint marker written by an older release. Such a marker is stored only in the
+/// `meta` keyspace, and not also in `rows`.
 const LEGACY_CHECKPOINT_BYTES: usize = 29;
 
 /// Returns whether the checkpoint is also stored in the "rows" keyspace.

@@ -2,8 +2,9 @@
 //! index is rebuilt from them whenever it is lost.
 //!
 //! New rows are kept in memory, so a group commit needs no index write. Once enough rows have
-//! accumulated, they are frozen and written to fjall in one batch, together with the log position
-//! that they cover (a checkpoint). Startup replays the segments from that position.
+//! accumulated, they are frozen and written in one batch to fjall, an embedded LSM key-value store,
+//! together with the log position that they cover. That batch is a *checkpoint*. Startup replays
+//! the segments from the last checkpoint's position.
 //!
 //! A checkpoint writes only the rows and segment summaries that changed since the previous one:
 //! fjall keeps the newest of each, and merges its files as they grow.
@@ -50,12 +51,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 pub(super) const ROWS_BEFORE_CHECKPOINT: usize = 16 << 10;
 /// Maximum number of new rows in memory. Beyond this, appends wait.
 pub(super) const ROWS_IN_MEMORY_MAX: usize = 4 * ROWS_BEFORE_CHECKPOINT;
-/// Maximum number of shards marked as damaged. The mark ensures that a repaired copy is written,
-/// instead of being skipped as a duplicate.
+/// Maximum number of shards that can be marked as damaged. The mark ensures that the repaired copy
+/// is written, instead of being skipped as a duplicate of the damaged one.
 const DAMAGED_SHARDS_MAX: usize = 64 << 10;
 
-/// Maximum number of leftover `.damaged-N` directories: discarded indexes that could not be
-/// removed.
+/// Maximum number of leftover `.damaged-N` directories, which hold discarded indexes that could not
+/// be removed.
 const DAMAGED_INDEXES_MAX: u32 = 8;
 
 /// Logged, with the reason, when an index must be rebuilt.
@@ -70,7 +71,7 @@ struct MemoryLayers {
     frozen_rows: Option<Arc<Rows>>,
     /// Number of checkpoints written.
     checkpoint_count: u64,
-    /// The log position up to which rows are known to be written.
+    /// The log position of the last checkpoint that is known to be on disk.
     checkpointed_position: Option<Position>,
 }
 
@@ -91,8 +92,8 @@ pub(super) struct Index {
     generation: AtomicU64,
     disk_generation: u64,
     memory_layers: RwLock<MemoryLayers>,
-    /// Shards with a damaged or missing copy. The value is true if a stripe may still reference the
-    /// shard.
+    /// Shards whose copy on this disk is damaged or missing. The value is true if a stripe may
+    /// still reference the shard, so that it needs repair.
     damaged_shards: Mutex<HashMap<ShardKey, bool>>,
 }
 
@@ -106,9 +107,10 @@ pub(super) enum RebuildReason {
 }
 
 impl Index {
-    /// Opens the index, or an empty one if none exists. An inner `Err` means that the index must be
-    /// rebuilt, because it is corrupt or belongs to another disk. Rebuilding is left to the caller,
-    /// which may find that the disk itself is failing.
+    /// Opens the index, or creates an empty one if none exists. An inner `Err` means that the index
+    /// must be rebuilt, because it is corrupt or belongs to another disk. The outer `Err` is
+    /// transient: file descriptors ran out. Rebuilding is left to the caller, which may find that
+    /// the disk itself is failing.
     pub(super) fn open(
         dir: &Path,
         disk_generation: u64,
@@ -161,8 +163,8 @@ impl Index {
         })
     }
 
-    /// Returns the open files. While they are being reopened or rebuilt, fails with EMFILE, which
-    /// callers treat as transient.
+    /// Returns the open files. While they are corrupt, or are being reopened or rebuilt, fails with
+    /// a synthetic `EMFILE`, because callers treat that error as transient.
     fn files(&self) -> Result<MappedRwLockReadGuard<'_, IndexFiles>, fjall::Error> {
         let closed_error = || fjall::Error::from(io::Error::from_raw_os_error(libc::EMFILE));
         if self.is_broken() {
@@ -172,9 +174,9 @@ impl Index {
     }
 
     /// Reopens the files, reads every row, and checks that the last written checkpoint is still
-    /// present. Call this after an error, because fjall stops writing after one. The checks are
-    /// needed because fjall does not report errors from its background threads. On failure the
-    /// files stay closed, and the call can be retried.
+    /// present. Call this after an error, because fjall accepts no further writes after one. The
+    /// checks are needed because fjall does not report errors from its background threads. On
+    /// failure the files stay closed, and the call can be retried.
     pub(super) fn reopen(&self) -> Result<(), fjall::Error> {
         self.close();
         let files = IndexFiles::open(&self.dir)?;
@@ -235,13 +237,14 @@ impl Index {
         !self.generation().is_multiple_of(2)
     }
 
-    /// Returns whether the index has been complete ever since `generation` was read. Only then does
-    /// a missing row prove that there is no copy.
+    /// Returns whether the index has been complete ever since [`Index::generation`] returned the
+    /// given value. Only then does a missing row prove that there is no copy.
     pub(super) fn was_complete_since(&self, generation: u64) -> bool {
         generation.is_multiple_of(2) && self.generation() == generation
     }
 
-    /// Marks the index as incomplete until a checkpoint without a gap is written.
+    /// Marks the index as incomplete, because a rebuild starts or restarts. It stays so until a
+    /// checkpoint without a [`Gap`] is written.
     pub(super) fn start_gap(&self) {
         self.generation
             .fetch_add(1 + u64::from(self.is_partial()), Ordering::AcqRel);
@@ -331,7 +334,8 @@ impl Index {
         self.memory_layers.read().recent_rows.len()
     }
 
-    /// Freezes the new rows. Returns `None` while earlier frozen rows are still being written.
+    /// Freezes the new rows for a checkpoint at `position`. Returns `None` while earlier frozen
+    /// rows are still being written.
     pub(super) fn freeze(
         &self,
         position: Position,
@@ -399,7 +403,8 @@ impl Index {
     }
 
     /// Records that no stripe references the shard, so it needs no repair. If the damaged copy is
-    /// still on the disk (`is_present`), it stays marked as damaged.
+    /// still on the disk (`is_present`), it keeps its damage mark, so that a later write of the
+    /// shard replaces it.
     pub(super) fn mark_unreferenced(&self, key: &ShardKey, is_present: bool) {
         let mut damaged_shards = self.damaged_shards.lock();
         match damaged_shards.get_mut(key) {
@@ -425,7 +430,7 @@ impl Index {
     }
 
     /// Clears the copy's damage mark. Returns true if the copy may be damaged: either it was
-    /// marked, or the set of marks is full and so may be incomplete.
+    /// marked, or `DAMAGED_SHARDS_MAX` is reached, so that its mark may have been dropped.
     pub(super) fn take_damage_mark(&self, key: &ShardKey) -> bool {
         let mut damaged_shards = self.damaged_shards.lock();
         let is_set_complete = damaged_shards.len() < DAMAGED_SHARDS_MAX;

@@ -6,8 +6,8 @@ use super::ReadJob;
 use crate::store::queue::{PushError, Queue};
 use std::sync::Arc;
 
-/// Maximum size of a fetch that uses the short lane. Objects up to this size are packed whole into
-/// shared stripes.
+/// Maximum size of a fetch that uses the short lane. Matches the gateway's limit for packing small
+/// objects into shared stripes, so that reads of such objects count as short.
 const SHORT_READ_BYTES_MAX: u32 = 256 << 10;
 
 pub(in crate::store) struct ReadLanes<M> {
@@ -28,7 +28,8 @@ impl<M> ReadLanes<M> {
         }
     }
 
-    /// Adds a job, or returns it if its queue is full or closed.
+    /// Adds a job to the appropriate lane. If that lane is full or closed, the error carries the
+    /// job back.
     pub(in crate::store) fn push(
         &self,
         job: ReadJob<M>,

@@ -1,18 +1,19 @@
 //! The reader thread: takes a batch of requests, reads them concurrently, verifies them and
 //! responds.
 //!
-//! Before data is returned, the record's header, the digest of its checksum table and the CRC of
-//! each block are verified. The block CRCs are skipped if the peer verifies them itself. The header
-//! and the stamp (the prefix with the segment generation and sequence number) confirm that the
-//! right record was read. Only the requested blocks are read, plus the record's first block, which
-//! holds the header and table.
+//! Before data is returned, the reader verifies the record's header, the digest of its checksum
+//! table and the CRC of each block. It skips the block CRCs if the requester verifies them itself.
+//! The header and the stamp (a prefix that holds the segment generation and the record's sequence
+//! number) confirm that the right record was read. Only the requested blocks are read, plus the
+//! record's first block, which holds the header and table.
 //!
-//! An unreadable copy is treated like a damaged one, and rebuilt elsewhere on the disk. Several
-//! unreadable copies take the disk out of service ([`ReadFailures`]).
+//! A shard copy that returns I/O errors is treated like a corrupt one: repair writes a new copy
+//! elsewhere on the disk. Several unreadable copies take the disk out of service
+//! ([`ReadFailures`]).
 //!
-//! A disk that is out of service still serves reads, because it may hold the last good copy and
-//! every block has a checksum. But such a disk never reports a copy as intact, since the caller
-//! might then delete other copies.
+//! A disk that is out of service still serves fetches, because it may hold the last good copy and
+//! every block has a checksum. But verification requests always fail on such a disk: a caller that
+//! sees the copy as intact might delete other copies.
 
 mod lanes;
 mod unreadable;
@@ -62,7 +63,7 @@ pub struct FetchedBlocks<M> {
     pub memory: M,
     /// Position of the requested bytes in `memory`.
     pub range: Range<usize>,
-    /// The shard's length and block table.
+    /// The shard's length and the checksums of its blocks.
     pub table: ShardTable,
 }
 
@@ -122,7 +123,9 @@ struct PendingFetch<F, M> {
     generation: u64,
     /// Position of the requested payload bytes in `memory`.
     range: Range<usize>,
-    /// Disk offset and memory range of the second read; `None` if one read covers everything.
+    /// Segment file offset and destination in `memory` of the second read, which covers the
+    /// requested blocks. `None` if they are close enough to the record's start for the first read
+    /// to cover them.
     second_read: Option<(u64, Range<usize>)>,
     first_read_bytes: usize,
     result: io::Result<()>,
@@ -331,7 +334,8 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
         }
     }
 
-    /// Verifies a record, retrying after disk errors, and updates its damage mark.
+    /// Verifies a record at its currently indexed location, retrying after I/O errors. Sets or
+    /// clears the shard's damage mark accordingly.
     fn verify_once(
         &mut self,
         key: &ShardKey,

@@ -1,7 +1,7 @@
 //! Tracks the unindexed part of the log (the gap) while the index is rebuilt online.
 //!
-//! Invariant: a segment in the gap appears to be empty, but is not recycled until a checkpoint
-//! records that it is indexed.
+//! Invariant: a segment in the gap is not recycled until a checkpoint records that it is indexed.
+//! Until then its live counts make it look empty, although it may hold live records.
 
 use super::{Segment, State};
 use crate::store::index::Gap;

@@ -2,9 +2,9 @@
 //! space zeroed ahead.
 //!
 //! This is only bookkeeping: `maintenance` writes zeroes and headers, and `appender` writes
-//! records. Invariant: records are placed only in space that the file already has, so record writes
-//! cannot fail with `ENOSPC`. While records are small, that space is also zeroed and flushed in
-//! advance, so that `fdatasync` has no file metadata to persist.
+//! records. Invariant: records are placed only in space that is already allocated to the segment
+//! file, so record writes cannot fail with `ENOSPC`. While records are small, that space is also
+//! zeroed and flushed in advance, so that `fdatasync` has no file metadata to persist.
 
 mod gap;
 mod spare;
@@ -33,8 +33,8 @@ pub(super) struct Space<F> {
     pub(super) compaction_bytes_per_second: AtomicU64,
     /// Total bytes moved by compaction.
     pub(super) moved_bytes: AtomicU64,
-    /// The dead bytes in sealed segments, as last computed by the compactor. Walking all segments
-    /// is too slow for status queries.
+    /// Dead bytes in sealed segments, as last computed by the compactor. Cached because walking all
+    /// segments is too slow for status queries.
     pub(super) dead_bytes: AtomicU64,
 }
 
@@ -78,8 +78,8 @@ impl<F> Space<F> {
             moved_bytes: AtomicU64::new(0),
             dead_bytes: AtomicU64::new(0),
         };
-        // Initialise the free segment count high enough to allow tombstones in the active segment.
-        // Otherwise that segment would never be sealed and compacted.
+        // Start with the lowest free segment count at which tombstones may be written to the active
+        // segment. Otherwise, on a full disk, that segment would never be sealed and compacted.
         space.lock().free_segment_count = space.reserved_segments(AllocationPurpose::Tombstone);
         space
     }

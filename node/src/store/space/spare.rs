@@ -5,11 +5,12 @@
 
 use super::{AllocationPurpose, Space, State};
 
-/// A disk with this many segments reserves one spare segment. A disk with twice as many reserves
-/// two.
+/// Sizes the reserve on small disks: one spare segment for every 8 segments, until the limit set by
+/// `SEGMENTS_PER_SPARE` is reached.
 const SPARE_THRESHOLD_SEGMENTS: u64 = 8;
-/// One more spare segment is reserved for every this many segments. These spares can hold the
-/// tombstones for a tenth of the disk's shards, even if all shards have the minimum size.
+/// Sizes the reserve on larger disks: two spare segments, plus one for every 512 segments. That is
+/// enough to hold the tombstones for a tenth of the disk's shards, even if all shards have the
+/// minimum size.
 const SEGMENTS_PER_SPARE: u64 = 512;
 
 impl<F> Space<F> {
@@ -67,10 +68,10 @@ impl<F> State<F> {
             + (creatable_segments + released_count).min(self.creatable_files)
     }
 
-    /// Raises `free_segment_count` if more segments have become free. The count drops only when a
-    /// segment is taken, so that writes to the active segment continue while the index temporarily
-    /// uses extra disk space. Counting is slow with many segments, so it is skipped once all spares
-    /// are free.
+    /// Raises `free_segment_count` if more segments have become free, but never lowers it. It is
+    /// lowered only when a segment is taken, so that writes to the active segment continue while
+    /// the index temporarily uses extra disk space. Counting is slow with many segments, so it is
+    /// skipped once all spares are free.
     pub(in crate::store) fn update_free_count(&mut self, space: &Space<F>) {
         if self.free_segment_count < space.spare_segments() {
             self.free_segment_count = self.free_segment_count.max(self.free_segments(space));

@@ -16,15 +16,15 @@ pub(super) const MOVE_BATCH_BYTES_MAX: u32 = 2 << 20;
 /// the data on the disk.
 const ZERO_AHEAD_BYTES_MIN: u32 = 4 << 20;
 const ZERO_AHEAD_BYTES_MAX: u32 = 32 << 20;
-// Only the first half of the zero-ahead range is zeroed with priority. A compaction batch larger
-// than that half could wait for space forever.
+// The maintenance thread zeroes only the first half of the zero-ahead range with priority. A
+// compaction batch larger than that half could wait for space forever.
 const _: () = assert!(
     ZERO_AHEAD_BYTES_MIN / 2 >= MOVE_BATCH_BYTES_MAX
         && MOVE_BATCH_BYTES_MAX as usize >= RECORD_BYTES_MAX
 );
-/// Mean record size from which space is only allocated, not zeroed. Zeroing writes every byte
-/// twice, but saves a file system journal commit on each flush. For large records the commit is
-/// cheaper.
+/// Once the mean record size reaches this value, new space is allocated but not zeroed. Zeroing
+/// writes every byte twice, but saves a file system journal commit on each flush. For large records
+/// the commit is cheaper.
 const LARGE_RECORD_BYTES: u32 = 256 << 10;
 /// Mean record size below which zeroing resumes. It is lower than `LARGE_RECORD_BYTES`, so that a
 /// mixed load does not keep switching between the two modes.
@@ -36,7 +36,7 @@ const OPEN_FILES_MAX: usize = 64;
 
 pub(in crate::store) struct State<F> {
     pub(in crate::store) segments: BTreeMap<u32, Segment>,
-    /// The current generations of all segments.
+    /// The `generation_id` of every existing segment, whether or not it holds live records.
     pub(in crate::store) live_generations: HashSet<u64>,
     /// Segments without live records.
     pub(super) dead_segments: BTreeSet<u32>,
@@ -89,7 +89,8 @@ pub(in crate::store) struct State<F> {
     pub(in crate::store) includes_headers_in_checkpoints: bool,
     /// Moving average of the sizes of recent allocations.
     mean_record_bytes: u32,
-    /// Whether new space is allocated without writing zeroes to it.
+    /// Whether recent records were large. If so, new space is allocated without writing zeroes to
+    /// it.
     pub(in crate::store) has_large_records: bool,
     /// Whether some of the space ahead of the write positions was allocated but not zeroed.
     pub(in crate::store) has_unwritten_space: bool,
@@ -126,14 +127,16 @@ pub(in crate::store) struct WriteHead<F> {
     pub(in crate::store) file: Arc<F>,
     /// Offset of the next record.
     pub(in crate::store) end_offset: u32,
-    /// Offset up to which the file has been zeroed and flushed, or allocated.
+    /// End of the space that is ready for records. That space is zeroed and flushed, or only
+    /// allocated while records are large.
     pub(in crate::store) zeroed_end: u32,
     /// End of the usable space. Less than the segment length if the disk ran out of space.
     pub(in crate::store) limit_offset: u32,
 }
 
 impl<F> WriteHead<F> {
-    /// Bytes reserved for tombstones while there is no next segment.
+    /// Returns how many bytes at the end of the segment only tombstones may use while there is no
+    /// next segment.
     pub(super) fn tombstone_reserve_bytes(&self) -> u32 {
         self.limit_offset / 16 / BLOCK_BYTES as u32 * BLOCK_BYTES as u32
     }
@@ -443,8 +446,8 @@ impl<F> State<F> {
     }
 
     /// Returns the metadata for the next checkpoint, including summaries of the segments that
-    /// changed since the last one, and marks those segments as clean. References to ended
-    /// generations are omitted.
+    /// changed since the last one, and marks those segments as clean. The summaries omit tombstone
+    /// references to generations that have since been recycled.
     pub(in crate::store) fn take_checkpoint_meta(&mut self) -> CheckpointMeta {
         let dirty_segments = std::mem::take(&mut self.dirty_segments);
         let summarise = |segment: &Segment| SegmentSummary {
@@ -492,8 +495,8 @@ impl<F> State<F> {
             .any(|head| head.segment_number == segment_number)
     }
 
-    /// Returns the segments that can be recycled. Such a segment has no live records, and its
-    /// tombstones refer to no other existing generation. The segment must also be covered by the
+    /// Returns the segments that can be recycled. Such a segment has no live records, and none of
+    /// its tombstones refers to another segment's current generation. It must also precede the
     /// checkpoint, unless it was prepared before the last restart and never used. Unindexed
     /// segments are excluded, because they only appear to be empty.
     pub(in crate::store) fn recyclable_segments(&self) -> Vec<u32> {

@@ -19,8 +19,8 @@ const VICTIMS_MAX: usize = 16;
 const TOMBSTONE_RECORDS_MAX: usize = 16;
 
 impl<F> Space<F> {
-    /// Returns the bytes moved per flush, unless a single record is longer. The value is small
-    /// relative to a segment, since a batch must fit into one segment.
+    /// Returns the maximum bytes that compaction moves per flush, unless a single record is longer.
+    /// The value is small relative to a segment, since a batch must fit into one segment.
     pub(in crate::store) fn move_batch_bytes(&self) -> u32 {
         ((self.segment_bytes - FIRST_RECORD_OFFSET) / 32).min(MOVE_BATCH_BYTES_MAX)
     }
@@ -45,8 +45,8 @@ impl<F> State<F> {
     }
 
     /// Returns the segments to compact. Only segments for which `is_eligible(generation,
-    /// live_records)` is true are considered. At least half of a segment's bytes must be dead, or
-    /// at least a sixteenth if the disk is nearly full.
+    /// live_records)` is true are considered. A segment qualifies if at least half of its bytes are
+    /// dead; on a nearly full disk, a sixteenth is enough.
     pub(in crate::store) fn select_victims(
         &self,
         space: &Space<F>,

@@ -1,5 +1,6 @@
-//! Garbage collection tests: the disks converge to exactly the shards in the stripe table, even
-//! while repair runs, and nothing is deleted based on a metadata state that may be incomplete.
+//! Garbage collection tests. The disks must end up with exactly the shards in the stripe table,
+//! even while repair runs. Nothing may be deleted while the metadata service may be missing rows,
+//! as after a restore.
 
 use super::*;
 use tenfour_metadata_client::api::cluster::{GcProgress, StateMark};
@@ -77,9 +78,9 @@ impl Cluster {
             if stored_copies == referenced_copies {
                 return;
             }
-            // Check for lost copies only while no slot is moving, since a shard may not have
-            // reached its slot's new disk yet. Also require an unchanged epoch, since the balancer
-            // may have started moving another batch of slots.
+            // Check for lost copies only while no placement group slot is moving to another disk,
+            // since a shard may not have arrived there yet. Also require an unchanged map epoch,
+            // since the balancer may have started moving more slots.
             let is_repaired = initial_map
                 .groups
                 .iter()
@@ -122,7 +123,7 @@ impl Cluster {
         command.mark_decided();
     }
 
-    /// Stores a shard that no commit references.
+    /// Stores a shard copy that no stripe row references.
     async fn store_orphan(&mut self, stripe: StripeId, disk_id: u32) {
         let shard = payload(9, SHARD_BYTES_MIN);
         let (block_crcs, index) = (block_sums(&shard), ShardIndex::new(3).unwrap());
@@ -145,7 +146,7 @@ fn gc_progress(collectors: &[GarbageCollector]) -> Vec<GcProgress> {
     collectors.iter().map(GarbageCollector::progress).collect()
 }
 
-/// Waits until every node has completed `extra_rounds` more garbage collection passes.
+/// Waits until every node has completed `extra_rounds` more garbage collection rounds.
 async fn wait_for_rounds(collectors: &[GarbageCollector], extra_rounds: u64) {
     let initial_progress = gc_progress(collectors);
     let started_at = Instant::now();
@@ -171,8 +172,9 @@ fn garbage_is_collected_and_open_stripes_are_kept() {
             cluster.put_object(number, bytes).await;
         }
         let collectors = cluster.start_collectors();
-        // Create two unreferenced copies: a shard of an open stripe, which may still be committed,
-        // and a surplus copy like those left by hedged writes.
+        // Create two unreferenced copies: a shard of an open stripe (allocated, and able to commit
+        // later), and a surplus copy of a committed stripe's shard, like those left by hedged
+        // writes.
         let open_stripe = cluster.lease.allocate_stripe(tenfour_types::MetaGroupId(1));
         cluster.store_orphan(open_stripe.id(), 5).await;
         let committed_stripe = cluster.stripe_rows().await[0].id;
@@ -211,8 +213,8 @@ fn garbage_is_collected_and_open_stripes_are_kept() {
         cluster.lease.publish().await.unwrap();
         cluster.wait_until_collected().await;
         assert_eq!(cluster.stripe_rows().await.len(), 15);
-        // The counter is updated shortly after the deletion, within the same garbage collection
-        // pass.
+        // `copies_tombstoned` is updated shortly after the deletion, so wait for the current
+        // garbage collection round to end.
         wait_for_rounds(&collectors, 1).await;
         let tombstoned_count: u64 = gc_progress(&collectors)
             .iter()
@@ -254,8 +256,9 @@ fn moving_shards_leaves_no_surplus_copies_and_loses_nothing() {
         cluster.wait_for_stripe_count(15).await;
         cluster.wait_until_repaired().await;
         cluster.wait_until_collected().await;
-        // Move node 7's slots away and back. The old copies are collected once each slot is
-        // repaired elsewhere, so none are left when the slot moves back.
+        // Mark node 7 out and then up, which moves its placement group slots away and back. Its old
+        // copies are collected once the shards are rebuilt elsewhere, so it is empty when the slots
+        // return.
         for state in [NodeState::Out, NodeState::Up] {
             let set_node_state = ClusterCommand::SetNodeState {
                 node: NodeId(7),
@@ -346,8 +349,8 @@ fn node_with_used_disks_rejects_reinitialised_metadata() {
         let collectors = cluster.start_collectors();
         wait_for_rounds(&collectors, 1).await;
         drop(collectors);
-        // Keep the same metadata client throughout, as a running node does. That client still
-        // caches the lost service's map.
+        // Keep the same metadata client throughout, as a running node does. After the metadata
+        // service is replaced by an empty one, that client still caches the old service's map.
         let (node, metadata) = (&cluster.nodes[&5].node, &cluster.metadata);
         let find_unknown_disk =
             async || node.find_disk_unknown_to_metadata(metadata).await.unwrap();

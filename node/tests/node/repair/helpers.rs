@@ -1,5 +1,5 @@
-//! Lost shards are reconstructed by helper nodes, which hold other shards of the stripe. The node
-//! with the replacement disk only stores the result.
+//! Tests that lost shards are reconstructed by helper nodes, which hold other shards of the stripe.
+//! The node with the replacement disk only stores the result.
 
 use super::homes::replace_disk;
 use super::*;

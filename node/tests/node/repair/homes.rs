@@ -1,5 +1,5 @@
-//! Repair restores every shard to its home: the disk assigned to the shard's slot in its placement
-//! group.
+//! Tests that repair restores every shard to its home disk: the disk that the stripe's placement
+//! group assigns to that shard index.
 
 use super::*;
 use std::path::Path;
@@ -201,8 +201,8 @@ fn poisoned_disks_are_read_as_last_resort() {
     });
 }
 
-/// Deletes two shards of a stripe from one disk, and checks that both are rebuilt from a single
-/// read of the sources.
+/// Deletes two shards of a stripe from one disk, and checks that repair rebuilds both while reading
+/// the ten source shards only once.
 async fn assert_two_lost_shards_share_one_read(cluster: &Cluster) {
     let map = cluster.metadata.refresh_map().await.unwrap();
     let find_colocated_pair = |row: StripeRow| {
@@ -319,8 +319,9 @@ fn displaced_shards_are_copied_back_and_lost_node_is_rebuilt() {
 fn shard_is_rebuilt_despite_wrong_stored_parity() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
-        // Store a wrong parity shard in each stripe. The ten shards that repair reads first differ
-        // per stripe, and for most stripes they include the wrong one.
+        // Store a parity shard with wrong contents, but matching checksums, in each stripe. Repair
+        // picks its ten source shards differently for each stripe, and for most stripes they
+        // include the wrong one.
         for number in 0..5 {
             cluster
                 .put_modified_object(number, 4032, |shards| shards[DATA_SHARDS][7] ^= 1)
@@ -494,8 +495,9 @@ fn damaged_copy_is_rebuilt_in_place() {
     });
 }
 
-/// Repair verifies the reconstructed shard, not its ten source shards. Only on a mismatch does it
-/// verify the sources, and it then rebuilds the corrupt source too.
+/// Repair verifies the reconstructed shard against its digest, and does not verify the ten source
+/// shards. Only after a mismatch does it verify the sources, and it then rebuilds the corrupt
+/// source too.
 #[test]
 fn shard_is_rebuilt_despite_undetected_corruption_in_a_source() {
     const STRIPE_COUNT: u64 = 8;

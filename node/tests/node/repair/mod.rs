@@ -293,8 +293,8 @@ impl Cluster {
         }
     }
 
-    /// Writes a single-stripe object. If a shard's assigned disk is unusable, the shard goes to the
-    /// next shard's disk.
+    /// Writes a single-stripe object. If a shard's assigned disk is unusable, the shard is stored
+    /// on the disk of the next shard index, and an override records that.
     async fn put_object(&mut self, number: u64, shard_bytes: usize) {
         self.put_modified_object(number, shard_bytes, |_| {}).await;
     }
@@ -460,9 +460,9 @@ impl Cluster {
         rows
     }
 
-    /// Waits until every slot is repaired and no stripe has an override, then verifies every shard
-    /// on its assigned disk. Each check uses one snapshot of the map, since the balancer may move
-    /// more slots at any time.
+    /// Waits until no placement group slot is moving and no stripe has an override, then verifies
+    /// every shard on its assigned disk. Each check uses one snapshot of the map, since the
+    /// balancer may move more slots at any time.
     async fn wait_until_repaired(&self) {
         let started_at = Instant::now();
         loop {

@@ -1,5 +1,5 @@
-//! Scrub with repair: one cycle finds every kind of damage, the damaged shards are rebuilt, and no
-//! others are rewritten.
+//! Tests of scrub together with repair: one scrub cycle finds every kind of damage, repair rebuilds
+//! the damaged shards, and no intact shard is rewritten.
 
 use super::*;
 use crate::damaged::{flip_bytes, flush_memtables, list_files};
@@ -155,7 +155,8 @@ fn one_cycle_finds_all_damage_and_rewrites_no_intact_shard() {
             |node: &u32| damaged_count_by_node.get(node).copied().unwrap_or(0);
         while !tasks.iter().all(|(node, (repair, scrub))| {
             let progress = scrub.progress();
-            // The counter is updated shortly after the shard is stored.
+            // Also wait for `shards_rebuilt`, which is updated shortly after the rebuilt shard is
+            // stored.
             progress.completed_request == 1
                 && progress.pending_rebuilds == 0
                 && repair.progress().shards_rebuilt >= expected_rebuild_count(node)

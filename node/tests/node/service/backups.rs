@@ -1,5 +1,5 @@
-//! In backups-only mode, a node serves metadata backups without a metadata service, and rejects all
-//! other peers.
+//! Tests of backups-only mode, in which a node runs without a metadata service. It serves metadata
+//! backups to the restore tool, and rejects all other peers.
 
 use super::*;
 use std::io::Read;
@@ -13,7 +13,8 @@ use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS};
 use tenfour_types::record::{header_bytes, shard_digest};
 use tenfour_types::{LeaseId, MetaGroupId, Shape, ShardIndex, StripeId};
 
-/// Stores a stripe on the node's only disk, except for its first `lost_shard_count` shards.
+/// Erasure-codes `bytes` as one stripe, and stores all but the first `lost_shard_count` shards on
+/// the node's only disk.
 async fn store_stripe(
     client: &mut Client,
     stripe: StripeId,

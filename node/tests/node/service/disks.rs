@@ -36,8 +36,8 @@ fn poisoned_disk_returns_error_and_is_reported() {
         assert_eq!(client.store(1, 4096).await, Ok(()));
         let mut poisoned_disks = node.watch_poisoned_disks();
         assert!(poisoned_disks.borrow_and_update().is_empty());
-        // Wait until the store has finished pre-zeroing segments, so that the injected failure hits
-        // the record's flush.
+        // Wait until the disk store has finished zeroing space ahead, so that the injected failure
+        // hits the flush of the next record.
         crate::support::wait_until_idle(&disk);
         disk.set_faults(Faults {
             flushes_before_failure: Some(0),
@@ -254,8 +254,7 @@ fn disks_that_fail_to_open_do_not_block_others() {
                 ..good_disk.clone()
             }
         };
-        // Create two more disks. Then wipe one, and configure the other's directory with the wrong
-        // disk id.
+        // Create disks 20 and 21. Then wipe disk 20, and configure disk 21's directory as disk 22.
         config.disks = vec![
             good_disk.clone(),
             make_disk_config(20, "wiped", true),

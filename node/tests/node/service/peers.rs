@@ -1,5 +1,5 @@
-//! The node serves only peers that belong to the cluster, follow the protocol and have a recent
-//! enough map.
+//! Tests that the node serves only peers that belong to the cluster, follow the protocol and have a
+//! recent enough cluster map.
 
 use super::*;
 use std::sync::Arc;
@@ -206,8 +206,8 @@ fn peers_of_another_cluster_or_for_another_node_are_rejected() {
 fn disconnected_clients_leak_no_slots() {
     run(async |provider| {
         let cluster = Cluster::start(provider).await;
-        // Each client takes 16 slots, and only 30 MiB of staging memory is available. If any slots
-        // leaked, the next client would get fewer than 16.
+        // Each client takes 16 staging slots, and only 30 MiB of staging memory is available. If a
+        // disconnected client's slots leaked, the next client would get fewer than 16.
         for round in 0..12_u64 {
             let client = loop {
                 let hello = Hello {

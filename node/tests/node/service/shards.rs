@@ -12,7 +12,7 @@ use tenfour_types::{
     Digest, LeaseId, MetaGroupId, PlacementGroupId, ShardIndex, StripeId, StripeRow,
 };
 
-/// Returns the metadata of a stripe whose shards are not stored anywhere.
+/// Returns the row of a stripe whose shards are not stored anywhere.
 fn lost_stripe() -> StripeRow {
     StripeRow {
         id: StripeId {
@@ -381,7 +381,7 @@ fn unverified_fetch_skips_checks_until_copy_is_marked_damaged() {
         );
         assert_eq!(disk_store.damaged_keys(), []);
 
-        // The node still verifies the header and block table.
+        // Even for an unverified fetch, the node checks the header and the block checksum table.
         flip_bit(record_bytes(shard_bytes) + TABLE_OFFSET + 3);
         assert_eq!(
             client

@@ -267,7 +267,8 @@ fn unindexed_segment_is_not_reused() {
 
 #[test]
 fn space_is_reserved_for_rebuilding_a_lost_index() {
-    // The store reserves 1/64 of the space used by segments for the rebuilt index.
+    // Until the index is rebuilt, the disk store reserves space for it: 1/64 of the size of the
+    // unindexed segments.
     let (segment_bytes, spare_segments) = (64 << 10, 3);
     let (mut fixture, disk_settings) = (Fixture::new(), settings(segment_bytes, 1000));
     let disk_store = create(fixture.disk.clone(), disk_settings).unwrap();

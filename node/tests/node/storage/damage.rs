@@ -1,4 +1,5 @@
-//! Every kind of on-disk corruption is detected, and affects no other shard.
+//! Tests that every kind of on-disk corruption is detected, and affects only the shard that it
+//! hits.
 
 use super::{SEGMENT_BYTES, SMALL_BYTES};
 use crate::support::{
@@ -91,7 +92,8 @@ fn torn_copy_never_replaces_earlier_intact_copy() {
     let (mut fixture, shard_bytes) = (Fixture::new(), 40_000 / 64 * 64);
     let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 8)).unwrap();
     assert_eq!(store(&disk_store, 1, shard_bytes), Ok(()));
-    // Write a second copy, as a move or repair would, followed by an intact record.
+    // Make the store write a second copy of shard 1, as compaction or repair would. Then write
+    // shard 2 after it.
     disk_store.mark_missing(key(1, shard_bytes));
     assert_eq!(
         (
@@ -105,8 +107,8 @@ fn torn_copy_never_replaces_earlier_intact_copy() {
     fixture.disk.corrupt(&file_name(0), |contents| {
         contents[torn_offset..torn_offset + 4096].fill(0);
     });
-    // Restart twice. The second time, the torn copy is no longer in the last segment, so startup
-    // does not verify its payload.
+    // Restart twice, writing more shards in between. At the second restart the torn copy is no
+    // longer in the last segment, so recovery does not verify its payload.
     for _ in 0..2 {
         fixture.cut_power(0, None);
         let disk_store = open(fixture.disk.clone(), settings(SEGMENT_BYTES, 8)).unwrap();
@@ -385,7 +387,8 @@ fn one_unreadable_header_quarantines_its_segment_but_many_prevent_opening() {
             "the error must count as a disk loss: {error}"
         );
     }
-    // Fail only the first read of each of one segment's two header copies.
+    // Simulate a transient fault: in one segment, the first read of each header copy fails, and the
+    // retries succeed.
     let disk_store = open_with_failing_reads(1, 2).unwrap();
     assert_eq!(
         (count_lost_shards(&disk_store), count_quarantined_segments()),
@@ -400,7 +403,8 @@ fn one_unreadable_header_quarantines_its_segment_but_many_prevent_opening() {
         (count_lost_shards(&disk_store), count_quarantined_segments()),
         (records_per_segment, 1)
     );
-    // A new segment reuses the quarantined segment's number, and then fails in the same way.
+    // Write until a new segment reuses the quarantined segment's number. Then make that segment's
+    // header unreadable too.
     (60..120).for_each(|number| assert_eq!(store(&disk_store, number, shard_bytes), Ok(())));
     drop(disk_store);
     assert!(fixture.disk.file_names().contains(&file_name(0)));
@@ -431,7 +435,7 @@ fn one_unreadable_copy_is_queued_for_repair_but_many_poison_the_disk() {
         "a few unreadable copies must not poison the disk"
     );
 
-    // A successful read clears a shard's damage mark, and so does storing the shard again.
+    // A successful verification clears a shard's damage mark, and so does storing the shard again.
     fixture.disk.set_faults(Faults::default());
     assert_eq!(verify(&disk_store, 0, SMALL_BYTES), Ok(()));
     assert_eq!(disk_store.damaged_keys(), [key(1, SMALL_BYTES)]);

@@ -1,5 +1,5 @@
-//! Tests that a disk checks its directory's identity, and detects when the directory is removed or
-//! replaced.
+//! Tests that the disk store rejects a directory that belongs to another disk, and detects when its
+//! own directory is removed or replaced.
 
 use super::{SEGMENT_BYTES, SMALL_BYTES};
 use crate::support::{CLUSTER, DISK_ID, Fixture, NODE, create, open, remove_dir, settings, store};

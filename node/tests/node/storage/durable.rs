@@ -1,4 +1,5 @@
-//! Acknowledged shards are durable despite failed writes, failed flushes and thread panics.
+//! Tests that acknowledged shards are durable despite failed writes, failed flushes and thread
+//! panics.
 
 use super::{SEGMENT_BYTES, SMALL_BYTES};
 use crate::support::{
@@ -118,7 +119,8 @@ fn failed_flush_acknowledges_nothing_and_poisons_permanently() {
         ..Faults::default()
     });
     assert_eq!(store(&disk_store, 2, SMALL_BYTES), Err(ShardError::DiskOut));
-    // The device's next flush would succeed, but the store must not retry.
+    // The device's next flush would succeed, but the disk store must not retry: the failed flush
+    // may have dropped the data.
     let (write_count, flush_count) = fixture.disk.write_and_flush_counts();
     assert_eq!(store(&disk_store, 3, SMALL_BYTES), Err(ShardError::DiskOut));
     assert_eq!(
@@ -264,8 +266,8 @@ fn storage_thread_panic_poisons_disk_and_fails_waiters() {
             panic_on: Some(operation),
             ..Faults::default()
         });
-        // The job in progress is dropped with the panicking thread. Every other job must get a
-        // response.
+        // The job in progress is dropped with the panicking thread, which closes its result
+        // channel. Every other job must get a response. No caller may be left waiting.
         let result_receivers: Vec<_> = (1..200)
             .map(|number| match operation {
                 DiskOp::Read => start_verify(&disk_store, 0, SMALL_BYTES),
@@ -318,9 +320,9 @@ fn recovery_rewrites_records_whose_flush_failed() {
         ..Faults::default()
     });
     assert_eq!(store(&disk_store, 2, SMALL_BYTES), Err(ShardError::DiskOut));
-    // Crash the process before it reports the poisoned disk. The record is still readable from the
-    // page cache, but its pages are marked clean, so another flush would succeed without writing
-    // it.
+    // Crash the process before it can report the disk as poisoned. The record is still readable
+    // from the page cache. But the failed flush marked its pages clean, so another flush would
+    // succeed without writing them.
     fixture.disk = fixture
         .disk
         .after_process_crash(&fixture.dir.path().join("index-died"));

@@ -1,4 +1,5 @@
-//! The index only records where each shard copy is stored, so losing it loses no data.
+//! Tests of the disk's shard index. It only records where each shard copy is stored, so losing it
+//! must lose no data.
 
 use super::{SEGMENT_BYTES, SMALL_BYTES, store_when_space_is_free};
 use crate::support::{
@@ -118,7 +119,8 @@ fn listing_merges_new_and_checkpointed_rows_and_omits_deleted_copies() {
         &disk_store,
         &present_shards.iter().copied().collect::<Vec<_>>(),
     );
-    // A clean close checkpoints the index; later changes are only in memory.
+    // Reopen the store. The clean close checkpoints the existing rows, while the changes below stay
+    // in memory.
     drop(disk_store);
     let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
     let (added_shards, deleted_shards): (Vec<u64>, Vec<u64>) =
@@ -203,7 +205,7 @@ fn stale_index_does_not_corrupt_counts_of_reused_segment() {
     assert_eq!(disk_store.status().shards, present_shards.count() as u64);
 }
 
-/// Simulates a disk on which the index cannot write anything.
+/// Simulates a full file system, on which every index write fails.
 #[test]
 #[ignore = "run as a subprocess by index_out_of_space_does_not_poison_disk"]
 fn index_out_of_space_subprocess() {
@@ -291,8 +293,8 @@ fn descriptor_exhaustion_subprocess() {
     let result_receivers: Vec<_> = (100..300)
         .map(|number| start_store(&disk_store, number, SMALL_BYTES))
         .collect();
-    // The last write cannot complete without a new segment. If the store wrongly poisoned the disk
-    // for this error, it would do so during this wait.
+    // The last write needs a new segment, so it must still be pending. The wait also gives the
+    // store time to poison the disk, which it must not do for lack of file descriptors.
     assert!(
         result_receivers
             .last()

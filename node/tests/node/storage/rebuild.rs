@@ -1,5 +1,5 @@
-//! Damage anywhere in the index files causes a rebuild, whether it is found at startup or by a
-//! later read. Neither the disk nor any shard is lost.
+//! Tests that damage anywhere in the index files causes an index rebuild, whether it is found at
+//! startup or by a later read. The disk must stay in service, and no shard may be lost.
 
 use super::{SEGMENT_BYTES, SMALL_BYTES, store_when_space_is_free};
 use crate::damaged::{
@@ -95,8 +95,8 @@ fn index_damaged_anywhere_is_rebuilt() {
     for path in list_files(&intact_index_dir) {
         let relative_path = path.strip_prefix(&intact_index_dir).unwrap().to_owned();
         let file_bytes = path.metadata().unwrap().len();
-        // Also corrupt the section count in each table file, because fjall uses it as an allocation
-        // size.
+        // Also corrupt the section count that follows the `TOC!` marker in each fjall table file,
+        // because fjall allocates memory based on that count.
         let section_count_offset = std::fs::read(&path)
             .unwrap()
             .windows(4)
@@ -176,8 +176,8 @@ fn journal_damage_affecting_only_segment_summaries_loses_no_shard() {
     let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
     (20..60).for_each(|number| assert_eq!(store(&disk_store, number, SMALL_BYTES), Ok(())));
     drop(disk_store);
-    // Flush only the `rows` keyspace, so that the rows are in a table file while the segment
-    // summaries are only in the journal.
+    // Flush only the `rows` keyspace. The rows are then in a table file, while the newest segment
+    // summaries are only in fjall's journal.
     flush_memtables(&fixture.index_dir(), &["rows"]).unwrap();
     let index_dir = fixture.index_dir();
     let journal_path = list_files(&index_dir)

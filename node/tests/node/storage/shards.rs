@@ -1,4 +1,4 @@
-//! Stored shards can be read back, and invalid records are rejected.
+//! Tests that stored shards can be read back, and that invalid records are rejected.
 
 use super::{SEGMENT_BYTES, SMALL_BYTES};
 use crate::support::{

@@ -210,7 +210,7 @@ fn deleted_shards_stay_deleted_and_segments_are_reused() {
     let mut fixture = Fixture::new();
     let disk_settings = settings(SEGMENT_BYTES, 3);
     let mut disk_store = create(fixture.disk.clone(), disk_settings).unwrap();
-    // Write ten times the disk's capacity, so that segments must be reused.
+    // Write about eight times the disk's capacity, so that segments must be reused.
     for round in 0..30_u64 {
         let numbers = round * 50..(round + 1) * 50;
         for number in numbers.clone() {
@@ -368,7 +368,7 @@ fn compaction_survives_power_cut() {
             std::thread::sleep(Duration::from_millis(2));
         }
         assert!(disk_store.moved_bytes() > 0, "compaction moved nothing");
-        // The index is either lost or older than the deletions.
+        // Restart with no index (odd seeds), or with one from before the deletions (even seeds).
         fixture.cut_power(seed, (seed % 2 == 0).then_some(old_index_dir.as_path()));
         drop(disk_store);
         let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();

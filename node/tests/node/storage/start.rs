@@ -34,7 +34,8 @@ const GENERATION_JOURNAL_FILE: &str = "lives";
 
 const DISK_SETTINGS: fn() -> DiskSettings = || settings(SEGMENT_BYTES, 1000);
 
-/// Creates a disk and reopens it, which trims the index's journal file to its contents.
+/// Creates a disk and reopens it at `feature_level`. Reopening trims fjall's preallocated journal
+/// file, so that tests can go by the file's length.
 fn create_at_level(fixture: &Fixture, feature_level: Level) -> TestStore {
     drop(create(fixture.disk.clone(), DISK_SETTINGS()).unwrap());
     open_at_level(fixture, feature_level).0
@@ -249,8 +250,8 @@ fn index_stays_compatible_with_old_release_until_feature_level_is_raised() {
     // Wait until the store has preallocated the next segment, so that the checkpoint includes it.
     fixture.wait_until_idle();
     drop(disk_store);
-    // The old release expects a version 1 summary of each segment. The summary holds the `order`
-    // field of the segment's header.
+    // The old release expects a format version 1 summary of each segment: a version byte, followed
+    // by the `order` field of the segment's header.
     let (checkpoint, summaries) = read_checkpoint(&fixture.index_dir(), 30);
     assert_eq!(checkpoint[0], 1);
     for (number, summary) in (0..).zip(summaries) {

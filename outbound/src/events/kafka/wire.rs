@@ -36,8 +36,8 @@ pub(super) struct TopicMetadata {
 
 pub(super) struct ProduceResponse {
     pub(super) error_code: i16,
-    /// How long to wait before the next request. This is independent of `error_code`: a throttled
-    /// request may or may not have stored its record.
+    /// How long to wait before the next request. Throttling does not show whether the record was
+    /// stored; only `error_code` does.
     pub(super) throttle_time: Duration,
 }
 
@@ -194,7 +194,7 @@ pub(super) fn decode_produce_response(
     })
 }
 
-/// Encodes an uncompressed batch of one record, in format version 2.
+/// Encodes an uncompressed batch of one record, in version 2 of Kafka's record batch format.
 pub(super) fn encode_record_batch(key: &[u8], value: &[u8], timestamp_ms: i64) -> Vec<u8> {
     let mut record = vec![0; 3]; // attributes, timestamp delta, offset delta
     put_varint_bytes(&mut record, key);

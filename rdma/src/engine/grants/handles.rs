@@ -28,7 +28,7 @@ pub struct Grant<S = Open> {
 }
 
 impl Grant<Open> {
-    /// Returns the descriptor to send to the peer.
+    /// Returns the address, length and key that the peer needs for its WRITEs.
     pub fn remote(&self) -> Remote {
         self.handle.remote
     }
@@ -42,7 +42,8 @@ impl Grant<Open> {
         let encrypted_writes = handle.take_encrypted_writes();
         let mut buffer = match handle.revoke(true) {
             Ok(Some(GrantedMemory::Writable(buffer))) => Some(buffer),
-            // The buffer always arrives: dropping the `IncomingWrite` sends it.
+            // The buffer always arrives: it is sent when the WRITE in progress ends, or when the
+            // RDMA device has invalidated the key.
             Err(receiver) => receiver.await.ok(),
             Ok(_) => None,
         };
@@ -123,7 +124,7 @@ pub struct ReadGrant {
 }
 
 impl ReadGrant {
-    /// Returns the descriptor to send to the peer.
+    /// Returns the address, length and key that the peer needs for its READs.
     pub fn remote(&self) -> Remote {
         self.handle.remote
     }
@@ -139,14 +140,14 @@ impl fmt::Debug for ReadGrant {
     }
 }
 
-/// Allows the peer of one connection to READ or WRITE exactly this range of device memory, until
-/// the grant is revoked, dropped or expired.
+/// Allows the peer of one connection to READ or WRITE exactly this range of GPU memory, until the
+/// grant is revoked, dropped or expired.
 pub struct DeviceGrant {
     handle: GrantHandle,
 }
 
 impl DeviceGrant {
-    /// Returns the descriptor to send to the peer.
+    /// Returns the address, length and key that the peer needs to access the memory.
     pub fn remote(&self) -> Remote {
         self.handle.remote
     }
@@ -166,7 +167,7 @@ impl fmt::Debug for DeviceGrant {
     }
 }
 
-/// Grants a range of device memory. `allocate_key` obtains the key from the RDMA device.
+/// Grants a range of GPU memory. `allocate_key` obtains the key from the RDMA device.
 pub(crate) fn grant_device(
     table: &Arc<GrantTable>,
     region: &DeviceRegion,

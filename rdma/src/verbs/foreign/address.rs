@@ -1,5 +1,6 @@
-//! Address handles for dynamically connected (DC) targets. Every work request to a DC target needs
-//! such a handle.
+//! Address handles for dynamically connected (DC) targets. DC is an mlx5 transport in which one
+//! queue pair can reach many remote endpoints (*targets*). Every work request to a DC target needs
+//! that target's address handle.
 //!
 //! On Ethernet, the address is the target's GID, from which the kernel resolves the link-layer
 //! address. On InfiniBand it is the port's LID, plus the GID if the target is in another subnet.
@@ -140,7 +141,7 @@ mod tests {
             ),
             (106, 3, HOP_LIMIT)
         );
-        // SAFETY: every member is plain bytes.
+        // SAFETY: every member of the `ibv_gid` union is plain bytes.
         let gid = unsafe { attributes.grh.dgid.raw };
         assert_eq!(gid[10..], [0xff, 0xff, 10, 0, 0, 7]);
         let attributes = address_attributes(

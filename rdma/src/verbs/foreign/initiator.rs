@@ -5,7 +5,7 @@
 //! After a failure, the initiator is in the error state and is reset for reuse. The kernel defines
 //! the allowed state transitions (`modify_dci_qp_is_ok` in `mlx5_ib`).
 //!
-//! Invariant: between transfers, nothing can be posted and no data moves.
+//! Invariant: while an initiator is not leased, `post` fails and the device moves no data for it.
 
 use super::super::cm::{RETRIES, RNR_RETRIES, ack_timeout};
 use super::super::context::Context;
@@ -198,7 +198,8 @@ impl InitiatorQueuePair {
         })
     }
 
-    /// Ends a transfer that has no outstanding requests.
+    /// Ends a transfer that has no outstanding requests. The queue pair stays ready to send, so the
+    /// next transfer needs no state transition.
     pub(super) fn set_idle(&self) {
         let mut qp_state = self.qp_state.write();
         if qp_state.phase == Phase::InUse {
@@ -206,8 +207,8 @@ impl InitiatorQueuePair {
         }
     }
 
-    /// Ends a failed or cancelled transfer. Returns true if the device is guaranteed to move no
-    /// more data for the transfer.
+    /// Ends a failed or cancelled transfer by resetting the queue pair, or by destroying it if the
+    /// reset fails. Returns true if the device is guaranteed to move no more data for the transfer.
     pub(super) fn reset(&self) -> bool {
         {
             let qp_state = self.qp_state.read();

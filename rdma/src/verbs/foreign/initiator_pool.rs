@@ -21,8 +21,8 @@ use std::mem::zeroed;
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Maximum number of concurrent transfers; further transfers wait. The gateway limits each user to
-/// half of this number.
+/// Maximum number of concurrent transfers; further transfers wait. The gateway separately limits
+/// each S3 user to half this many transfers.
 const TRANSFERS_MAX: usize = 512;
 /// Maximum number of completions fetched per poll.
 const POLL_BATCH_SIZE: usize = 8;
@@ -32,8 +32,8 @@ pub(super) struct InitiatorPool {
     pub(super) permits: Arc<Semaphore>,
 }
 
-/// Field order matters: the queue pair must be dropped before its completion queue, and both before
-/// their protection domain.
+/// A DC queue pair with its own completion queue. Field order matters: the queue pair must be
+/// dropped before its completion queue, and both before their protection domain.
 pub(super) struct Initiator {
     pub(super) queue_pair: InitiatorQueuePair,
     pub(super) queue: CompletionQueue,
@@ -88,8 +88,8 @@ impl Initiator {
         // SAFETY: plain structures of numbers, for the library to fill in.
         let mut stale_completions: [ibv_wc; POLL_BATCH_SIZE] = unsafe { zeroed() };
         while self.queue.poll(&mut stale_completions) > 0 {}
-        // Arm the queue only after draining it. Otherwise the previous transfer's completions would
-        // trigger the one-shot event before anyone listens for it.
+        // Arm the queue only after draining it. Otherwise the previous transfer's completions could
+        // use up the one-shot event before the new transfer listens for it.
         self.queue.arm()?;
         self.queue_pair.activate(port)
     }

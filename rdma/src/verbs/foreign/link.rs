@@ -1,4 +1,5 @@
-//! Tracks one queue pair's outstanding operations and their completions.
+//! A `Link` is one queue pair to a third-party client. It tracks the outstanding operations and
+//! their completions.
 //!
 //! Every operation is signalled, and its completion is matched by id, so threads may post in any
 //! order. As on the device itself, the first failure closes the queue pair and flushes all
@@ -30,16 +31,18 @@ use tokio::sync::{Notify, Semaphore, oneshot};
 const RECEIVE_ID_FLAG: u64 = 1 << 63;
 /// Maximum number of completions fetched per poll.
 const POLL_BATCH_SIZE: usize = 8;
-/// On a software device, requests larger than this are posted from a blocking thread.
+/// A software device (such as Soft-RoCE) executes a request on the thread that posts it, so
+/// requests larger than this are posted through `spawn_blocking`.
 const BLOCKING_POST_THRESHOLD_BYTES: usize = 64 << 10;
 
-/// The memory that an operation holds until it completes.
+/// The memory that an operation holds until it completes: a `Buffer` for a READ, or a `Frozen` for
+/// a WRITE.
 pub(super) enum OperationMemory {
     Buffer(Buffer),
     Frozen(Frozen),
 }
 
-/// The channel for an operation's result.
+/// The channel for an operation's result. A READ returns its buffer, and a WRITE returns `()`.
 pub(super) enum Waiter {
     Buffer(oneshot::Sender<Result<Buffer, OperationError>>),
     Unit(oneshot::Sender<Result<(), OperationError>>),
@@ -174,7 +177,7 @@ impl Link {
         }
     }
 
-    /// Posts one operation: a READ into a buffer, or a WRITE of frozen memory.
+    /// Posts one operation: a READ if `memory` is a `Buffer`, or a WRITE if it is a `Frozen`.
     pub(super) async fn post(
         self: &Arc<Self>,
         memory: OperationMemory,
@@ -193,8 +196,8 @@ impl Link {
                 self.shared.pool.owns_frozen(frozen) && !frozen.is_host() && bytes <= frozen.len(),
             ),
         };
-        // The pool is registered only in the shared protection domain, so a link with a private
-        // domain cannot post operations.
+        // The pool is registered only in the common protection domain, so a queue pair with its own
+        // protection domain (`PeerAccess::WriteOnly`) cannot post operations.
         let is_shared_domain = Arc::ptr_eq(&self.domain, &self.shared.domain);
         let length = u32::try_from(bytes)
             .ok()
@@ -298,7 +301,7 @@ impl Link {
         }
     }
 
-    /// Handles an event of the completion queue.
+    /// Rearms the completion queue after it raised an event, and handles all its completions.
     pub(super) fn on_completion_event(&self) {
         if let Err(error) = self.transport.queue().arm() {
             tracing::error!(%error, "failed to arm an RDMA completion queue");
@@ -350,7 +353,7 @@ impl Link {
         if completion.opcode != opcode::IBV_WC_RECV_RDMA_WITH_IMM {
             return self.fail(None, OperationError::RemoteOperation);
         }
-        // SAFETY: a completion with immediate data has this member set.
+        // SAFETY: `imm_data` is the active union member for `IBV_WC_RECV_RDMA_WITH_IMM`.
         let value = u32::from_be(unsafe { completion.imm_data_invalidated_rkey_union.imm_data });
         {
             let mut state = self.state.lock();
@@ -364,8 +367,8 @@ impl Link {
     }
 
     /// Closes the queue pair; idempotent. Operation `failed_id` fails with `error`, and the others
-    /// fail with `Flushed`. If `failed_id` is `None`, all fail with `error`. No data moves after
-    /// this returns.
+    /// fail with `Flushed`. If `failed_id` is `None`, all fail with `error`. The device transfers
+    /// no data for this queue pair after this returns.
     pub(super) fn fail(&self, failed_id: Option<u64>, error: OperationError) {
         let (pending_operations, is_idle) = {
             let mut state = self.state.lock();

@@ -1,9 +1,9 @@
 //! Bindings to libmlx5 for dynamically connected (DC) queue pairs. The library is loaded on first
-//! use, so it is not needed to build, or to run on other devices. For an mlx5 device, libibverbs
-//! has already loaded the same file as its driver.
+//! use, so it is needed neither at build time nor on hosts with other devices. On a host with an
+//! mlx5 device, libibverbs has already loaded libmlx5 as that device's driver.
 //!
-//! The structures declare only the leading fields of those in rdma-core's `mlx5dv.h`. Each
-//! structure's `comp_mask` says which fields are valid.
+//! Each struct here declares only the leading fields of its counterpart in rdma-core's `mlx5dv.h`.
+//! Its `comp_mask` says which fields are valid.
 
 use super::super::context::Context;
 use super::super::ffi::{CompletionQueue, ProtectionDomain};
@@ -66,7 +66,8 @@ impl Mlx5QueuePairEx {
         target_number: u32,
         key: u64,
     ) {
-        // SAFETY: guaranteed by the caller. `raw_handles` has checked that the function exists.
+        // SAFETY: guaranteed by the caller. `raw_handles` has checked that `set_address` is not
+        // null.
         unsafe {
             if let Some(set_address) = (*this.as_ptr()).set_address {
                 set_address(this.as_ptr(), address_handle, target_number, key);

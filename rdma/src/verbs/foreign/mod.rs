@@ -1,9 +1,10 @@
-//! Implementation of `crate::foreign` (manually connected queue pairs) on an RDMA device.
+//! Implements `crate::foreign`: queue pairs for third-party clients, which are connected manually
+//! instead of through the RDMA connection manager.
 //!
-//! A domain consists of one device, one protection domain and one memory pool, which is registered
-//! for local access only. Each queue pair has its own completion queue, so that no queue pair can
-//! starve another. All completion queues signal one completion channel. A task waits on that
-//! channel and passes the events to [`link`].
+//! A `ForeignDomain` consists of one device, one protection domain and one memory pool, which is
+//! registered for local access only. Each queue pair has its own completion queue, so that no queue
+//! pair can starve another. All completion queues signal one completion channel. A task waits on
+//! that channel and passes each event to its queue pair ([`link`]).
 //!
 //! [`port`] selects a queue pair's source GID, and [`queue_pair`] moves the queue pair to the
 //! ready-to-send state. On mlx5 devices ([`mlx5`]), dynamically connected (DC) targets are reached
@@ -54,11 +55,12 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use transport::Transport;
 
-/// A device and its memory pool, for manually connected queue pairs. Clones share the same domain.
+/// An RDMA device and a memory pool, for transfers with third-party clients. Clones share both.
 #[derive(Clone)]
 pub struct ForeignDomain(Arc<Shared>);
 
-/// Fields are in drop order: each resource is declared before the resources that it depends on.
+/// The state behind a `ForeignDomain`, shared with its queue pairs. Fields are in drop order: each
+/// resource is declared before the resources that it depends on.
 pub(super) struct Shared {
     initiators: Arc<InitiatorPool>,
     context: OpenDevice,
@@ -137,8 +139,8 @@ impl ForeignDomain {
         self.0.context.attributes().is_err()
     }
 
-    /// Creates an unconnected queue pair. If `peer_gid` is given, the source GID is chosen to match
-    /// its address family. Requires a tokio runtime.
+    /// Creates an unconnected queue pair. If `peer_gid` is given, the source GID is chosen from the
+    /// same address family as `peer_gid`. Requires a tokio runtime.
     pub fn create_queue_pair(
         &self,
         access: PeerAccess,
@@ -178,9 +180,9 @@ impl ForeignDomain {
         create_link().map_err(ForeignError::Device)
     }
 
-    /// Returns a queue pair to `target` for one transfer. The queue pair is already connected,
-    /// allows no remote access and carries no immediate data. Waits up to the operation timeout for
-    /// a free initiator.
+    /// Leases a dynamically connected (DC) queue pair for one transfer to `target`. The queue pair
+    /// needs no `connect` call, allows no remote access and does not support immediate data. If all
+    /// DC queue pairs are in use, waits up to the operation timeout for one.
     pub async fn connect_dc_target(
         &self,
         target: &DynamicTarget,
@@ -244,7 +246,8 @@ impl fmt::Debug for ForeignDomain {
 /// returns the first device with an active port.
 fn find_device(config: &ForeignConfig) -> io::Result<(OpenDevice, Port)> {
     let qos = (config.tunables.traffic_class, config.tunables.service_level);
-    // Keeps the devices open during the search.
+    // Holding this list keeps the devices open, so that the context from `device_port_for` stays
+    // valid.
     let devices = OpenDevice::open_all()?;
     let Some(address) = config.address else {
         for context in devices {
@@ -289,7 +292,8 @@ impl Shared {
         Ok(())
     }
 
-    /// Creates a link, and routes the completion events tagged with `link_number` to it.
+    /// Creates the `Link` for a queue pair, and routes the completion events tagged with
+    /// `link_number` to it.
     fn add_link(
         self: &Arc<Self>,
         link_number: usize,
@@ -356,7 +360,8 @@ async fn dispatch_completion_events(shared: Weak<Shared>, channel: AsyncFd<Reada
     }
 }
 
-/// Closes the queue pair when its last handle is dropped.
+/// Shared by the clones of a `ForeignPair`. Closes the queue pair when the last clone is dropped,
+/// even if a background task still holds the `Link`.
 struct LinkOwner(Arc<Link>);
 
 impl Drop for LinkOwner {
@@ -365,7 +370,8 @@ impl Drop for LinkOwner {
     }
 }
 
-/// A manually connected queue pair. Clones share it, and dropping the last one closes it.
+/// A queue pair to a third-party client, connected without the RDMA connection manager. Clones
+/// share it, and dropping the last one closes it.
 #[derive(Clone)]
 pub struct ForeignPair(Arc<LinkOwner>);
 
@@ -522,7 +528,7 @@ impl<M> ExposedMemory<M> {
     }
 
     /// Revokes the peer's access and returns the memory. If the device fails to deregister the
-    /// memory, closes the connection and retries once. If that also fails, leaks the memory and
+    /// memory, closes the queue pair and retries once. If that also fails, leaks the memory and
     /// returns `None`.
     pub fn revoke(mut self) -> Option<M> {
         if self.deregister() {

@@ -3,7 +3,8 @@
 //! RoCE requires both ends to use the same address family and RoCE version, but the peer's GID
 //! reveals only the family. For IPv4 and global IPv6 peers, we select RoCE v2, which all known
 //! clients use. For link-local peers, we select the port's first link-local GID, preferring RoCE
-//! v1. That is the GID at index 0, which the test clients of AMD's hipObject library use.
+//! v1. This is normally the GID at index 0, which the test clients of AMD's hipObject library also
+//! use on their side.
 
 use super::super::context::Context;
 use super::super::device::SYSFS;
@@ -54,8 +55,8 @@ impl Port {
         Ok(None)
     }
 
-    /// Returns the port if it is active. `address` selects the preferred source GID. This has an
-    /// effect only on Ethernet, where GIDs contain IP addresses.
+    /// Returns the port, or `None` if it is not active or has no GIDs. `address` selects the
+    /// preferred source GID, but only on Ethernet, where GIDs contain IP addresses.
     pub(super) fn query_if_active(
         context: Context,
         port_number: u8,
@@ -171,8 +172,9 @@ fn address_to_gid(address: IpAddr) -> [u8; 16] {
 fn query_port(context: Context, port_number: u8) -> io::Result<ibv_port_attr> {
     // SAFETY: a plain struct of integers.
     let mut attributes = unsafe { zeroed::<ibv_port_attr>() };
-    // SAFETY: an open context. The function fills in only a prefix of the struct (its legacy
-    // layout); the C header calls it the same way.
+    // SAFETY: the context is open. The exported `ibv_query_port` takes the struct's legacy layout,
+    // and so fills in only a prefix of `attributes`. The wrapper in `verbs.h` casts the pointer in
+    // the same way.
     check(unsafe {
         ibv_query_port(
             context.0.as_ptr(),
@@ -196,7 +198,7 @@ fn gid_table(context: Context, port_number: u8, entry_count: i32) -> Vec<Gid> {
         {
             continue;
         }
-        // SAFETY: every member is plain bytes.
+        // SAFETY: every member of the `ibv_gid` union is plain bytes.
         let bytes = unsafe { gid.raw };
         // GID indexes must fit in a byte. Unused entries read as zeros, and are skipped below.
         let Ok(index) = u8::try_from(index) else {

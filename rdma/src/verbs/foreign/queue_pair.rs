@@ -1,9 +1,10 @@
 //! A queue pair that is moved through its states (INIT, RTR, RTS, error) without the connection
 //! manager.
 //!
-//! Its parameters match those of the publicly available S3-over-RDMA clients, which allow a
-//! `max_rd_atomic` of at most 1 in each direction. As in those clients, each end uses its port's
-//! active MTU as the path MTU. Retry counts stay below 7, because Soft-RoCE treats 7 as infinite.
+//! Its parameters match those of the publicly available S3-over-RDMA clients, which allow only one
+//! outstanding READ (`max_rd_atomic`) in each direction. As in those clients, each end uses its
+//! port's active MTU as the path MTU. Retry counts stay below 7, because Soft-RoCE treats 7 as
+//! infinite.
 //!
 //! Invariant: the queue pair is destroyed exactly once, before its completion queue and protection
 //! domain. An `RwLock` ensures that no thread is posting to it at that time.
@@ -25,7 +26,7 @@ use std::mem::zeroed;
 use std::ptr::{NonNull, null_mut};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Maximum number of outstanding operations.
+/// Maximum number of outstanding READs and WRITEs.
 pub(super) const SENDS_MAX: u32 = 16;
 /// Maximum number of outstanding receives.
 pub(super) const RECEIVES_MAX: u32 = 4;

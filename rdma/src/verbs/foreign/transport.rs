@@ -1,6 +1,6 @@
-//! The queue pair of a link to a third-party client. A reliable connected (RC) queue pair belongs
-//! to the link, and is connected once. A dynamically connected (DC) initiator is leased from a
-//! pool, and connects to its target on demand.
+//! The two kinds of queue pair that can reach a third-party client. A reliable connected (RC) queue
+//! pair belongs to one `Link`, and is connected once. A dynamically connected (DC) initiator is
+//! leased from a pool, and connects to its target on demand.
 
 use super::super::ffi::CompletionQueue;
 use super::super::queue_pair::WorkRequest;
@@ -67,9 +67,9 @@ impl Transport {
         }
     }
 
-    /// Stops the transport. Returns true if the device is guaranteed to move no more data for the
-    /// link in either direction. `is_idle` means that no operation was outstanding and none has
-    /// failed.
+    /// Destroys an RC queue pair, or ends a DC initiator's transfer. Returns true if the device is
+    /// guaranteed to move no more data for the `Link` in either direction. `is_idle` means that no
+    /// operation was outstanding and none has failed, so a DC initiator needs no reset.
     pub(super) fn stop(&self, is_idle: bool) -> bool {
         match self {
             Self::Rc(queue_pair, _) => queue_pair.destroy(),

@@ -1,8 +1,8 @@
-//! Holds and releases the device resources of a grant (a peer's permission to access a memory
-//! range). See [`window`](super::window) for the rationale.
+//! Holds and releases the memory window and registrations of a grant (a peer's permission to access
+//! a memory range). See [`window`](super::window) for how grants are enforced.
 //!
-//! Invariant: the revocation callback runs exactly once, and only after the window is closed. No
-//! thread waits for the callback while holding a lock.
+//! Invariant: a grant's revocation callback runs exactly once, and only after its window has been
+//! invalidated or deallocated. No thread waits for the callback while holding a lock.
 
 use super::VerbsLink;
 use crate::engine::guard::{Permission, RevocationCallback};
@@ -16,10 +16,12 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tenfour_types::Scaled;
 
-/// The connection fails if a binding does not complete within this time.
+/// If a grant is dropped while its window bind is in flight, and the bind does not complete within
+/// this time, the connection fails.
 const BIND_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A peer's access permission on the device. Dropping it revokes the permission synchronously.
+/// The device resources that give a peer access to one granted range. Dropping this value revokes
+/// the access synchronously.
 pub(super) struct WindowGrant {
     pub(super) link: Weak<VerbsLink>,
     pub(super) binding: Option<Arc<WindowBinding>>,
@@ -32,8 +34,8 @@ pub(super) struct WindowGrant {
     pub(super) caller_memory: Option<Arc<AdoptedMemory>>,
 }
 
-/// A window that is being closed, with its revocation callback. Dropping it deallocates the window
-/// and then runs the callback.
+/// A window whose key is being invalidated, with its revocation callback. Dropping it deallocates
+/// the window, unless `finish` has taken the window for reuse, and then runs the callback.
 pub(super) struct ClosingWindow {
     grant: Option<WindowGrant>,
     on_revoked: Option<RevocationCallback>,
@@ -42,8 +44,8 @@ pub(super) struct ClosingWindow {
 }
 
 impl ClosingWindow {
-    /// Returns the window to the free list. Call this only after the device has invalidated the
-    /// window's key.
+    /// Returns the window to the connection's free list, and runs the revocation callback. Call
+    /// this only after the device has invalidated the window's key.
     pub(super) fn finish(mut self, link: &VerbsLink) {
         if let Some(mut grant) = self.grant.take()
             && let Some(free_window) = grant
@@ -85,9 +87,9 @@ impl Permission for WindowGrant {
         let Some(link) = link.filter(|_| key.is_some()) else {
             return drop(closing_window);
         };
-        // An invalidation that is queued behind in-flight data can take a long time, so busy-wait
-        // only if no data is in flight. Otherwise the task that polls completions finishes the
-        // revocation.
+        // An invalidation that is queued behind in-flight READs, WRITEs or SENDs can take a long
+        // time, so busy-wait for it only if there are none. Otherwise the task that polls
+        // completions finishes the revocation.
         if link.post_invalidation(closing_window).is_none()
             && link.state.lock().posted_data_count == 0
         {

@@ -1,9 +1,9 @@
 //! Handling of incoming operations and failed completions.
 //!
-//! Received data is copied out of its slot, and the receive is reposted immediately. The receive's
-//! flow-control credit, however, is returned to the peer only while the receive queue (of messages
-//! that the application has not read yet) has space. If the local reader falls behind, the peer
-//! runs out of credits and must wait.
+//! Received data is copied out of its message buffer (slot), and the receive is reposted
+//! immediately. The peer spends one flow-control credit per receive. That credit is returned only
+//! while `receive_queue`, which holds the messages that the application has not read yet, has
+//! space. If the application falls behind, the peer runs out of credits and must wait.
 //!
 //! When the local device denies a peer's access, the only local sign is that the posted receives
 //! are flushed. So if a queue pair is in the error state although no local operation failed, a
@@ -20,8 +20,8 @@ use bytes::Bytes;
 use rdma_sys::{ibv_wc, ibv_wc_opcode as opcode, ibv_wc_status as status};
 use std::io;
 
-/// Number of receives available for messages and immediate data. This is also the peer's initial
-/// number of credits.
+/// Number of posted receives that the peer may use for message fragments and immediate data. This
+/// is also the peer's initial number of credits.
 pub(in crate::verbs) const DATA_RECEIVES: u32 = 64;
 /// Credits are returned to the peer once this many receives have been consumed.
 ///
@@ -175,7 +175,8 @@ impl VerbsLink {
         }
     }
 
-    /// Returns whether credits are due but waiting for space in the receive queue.
+    /// Returns whether a batch of credits is owed to the peer and its return is not queued yet, as
+    /// happens while the receive queue is full.
     pub(super) fn owes_credits(&self) -> bool {
         let state = self.state.lock();
         state.owed_credits >= CREDIT_BATCH && !state.is_credit_return_queued
@@ -205,7 +206,8 @@ impl VerbsLink {
     }
 
     /// Handles a failed work request on the send queue. `is_data_request` is true if the request
-    /// belongs to the oldest outstanding operation, and false for a control request.
+    /// belongs to the oldest outstanding operation, and false for an internal one, such as a window
+    /// bind or a credit return.
     pub(super) fn on_send_failed(&self, completion_status: status::Type, is_data_request: bool) {
         let error = match completion_status {
             status::IBV_WC_WR_FLUSH_ERR => {
@@ -238,9 +240,9 @@ impl VerbsLink {
         self.task_notify.notify_one();
     }
 
-    /// Handles a flushed work request, which shows that the queue pair is in the error state.
-    /// Unless a local operation has already failed, the cause is a peer request that the device
-    /// rejected.
+    /// Handles a flushed work request, which shows that the queue pair is in the error state. If
+    /// the connection has already failed, this does nothing. Otherwise the cause must be a peer
+    /// request that the device rejected.
     fn on_flushed(&self) {
         self.reject_peer(OperationError::RemoteAccess);
     }

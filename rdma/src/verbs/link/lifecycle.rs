@@ -26,7 +26,7 @@ use tokio::time::{sleep_until, timeout};
 
 /// Timeout for sending the `Bye` and the requests posted before it.
 const BYE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout for flushing the queue pair.
+/// How long teardown waits for the device to flush the queue pair's outstanding requests.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// During teardown, the completion queue is polled at this interval if no notification arrives.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -51,8 +51,8 @@ impl VerbsLink {
             ConnectionError::Rejected(error @ OperationError::RemoteOperation) => {
                 Some(Bye::ReceiverError(error))
             }
-            // No `Bye` can be delivered: the queue pair is in the error state, or the peer is no
-            // longer receiving.
+            // No `Bye` can be delivered: the device queue pair is in the error state, or the peer
+            // is no longer receiving.
             ConnectionError::PeerClosed
             | ConnectionError::PeerGone
             | ConnectionError::Operation(_)
@@ -63,7 +63,8 @@ impl VerbsLink {
         self.task_notify.notify_one();
     }
 
-    /// Wakes the connection's task if a new grant expires before the task's next wakeup.
+    /// Wakes the connection's task if a new grant expires before the task's next wakeup, so that
+    /// the task revokes the grant on time.
     pub(crate) fn schedule_expiry(&self, expires_in: Duration) {
         let expires_before_wakeup = Instant::now()
             .checked_add(expires_in)
@@ -90,8 +91,8 @@ impl VerbsLink {
         }
     }
 
-    /// If the oldest queued operation is waiting for a flow-control credit, returns when that wait
-    /// times out.
+    /// Returns the time at which the oldest queued operation's wait for a flow-control credit times
+    /// out, or `None` if it is not waiting for one.
     fn credit_deadline(&self) -> Option<Instant> {
         let tunables = &self.pair.tunables;
         let timeout = tunables.receiver_not_ready_timer * (tunables.receiver_not_ready_retries + 1);
@@ -150,8 +151,8 @@ async fn run_connection_task(link: Arc<VerbsLink>) {
     let probe_interval = link.pair.tunables.operation_timeout;
     let mut next_probe_at = Instant::now() + probe_interval;
     while link.pair.error().is_none() {
-        // A host that dies sends no disconnect. Without probes, an end that only receives would
-        // never notice.
+        // A host that dies sends no disconnect. An end that only receives would never notice, so it
+        // periodically probes the peer with an empty WRITE.
         if Instant::now() >= next_probe_at {
             link.probe();
             next_probe_at = Instant::now() + probe_interval;
@@ -186,8 +187,8 @@ async fn run_connection_task(link: Arc<VerbsLink>) {
 }
 
 async fn tear_down(link: &Arc<VerbsLink>) {
-    // A timeout means that the peer is not receiving. The peer then sees the disconnect instead of
-    // the `Bye`.
+    // Wait for the `Bye` to be sent. A timeout means that the peer is not receiving; the peer then
+    // sees only the disconnect.
     let _ = timeout(
         BYE_TIMEOUT.scaled(),
         poll_until(link, || link.state.lock().bye_state != ByeState::Pending),

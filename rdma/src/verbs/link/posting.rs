@@ -1,8 +1,8 @@
 //! Posts queued work requests to the device, in order and from one thread at a time. Posting stops
 //! when the send queue is full or credits run out.
 //!
-//! On a software RDMA device, such as Soft-RoCE, the posting thread copies the data, so large posts
-//! run on a blocking thread.
+//! On a software RDMA device, such as Soft-RoCE, the thread that posts a request also copies its
+//! data, so large chains are posted through `spawn_blocking`.
 //!
 //! Invariant: a work request is added to `posted_requests` before it is passed to the device.
 
@@ -17,9 +17,9 @@ use crate::verbs::queue_pair::{
 use crate::{ConnectionError, OperationError};
 use std::time::Instant;
 
-/// Maximum number of work requests per post.
+/// Maximum number of work requests per `ibv_post_send` call.
 const CHAIN_LENGTH_MAX: usize = 16;
-/// On a software device, posts larger than this run on a blocking thread.
+/// On a software device, chains with more data than this are posted through `spawn_blocking`.
 const BLOCKING_POST_THRESHOLD_BYTES: usize = 64 << 10;
 
 impl VerbsLink {
@@ -74,7 +74,7 @@ impl VerbsLink {
             for _ in posted_count..chain.len() {
                 if let Some(posted_request) = state.posted_requests.pop_back() {
                     // The request was not executed. If it was a window invalidation, `retire` keeps
-                    // the window until teardown.
+                    // the window in `unclosed_windows`, and teardown deallocates it.
                     drop(state.retire(posted_request, false));
                 }
             }
@@ -102,8 +102,9 @@ impl VerbsLink {
                     state.is_credit_return_queued = false;
                     match self.take_owed_credits(state) {
                         0 => {
-                            // The receive queue may have filled since the credits became due. The
-                            // connection's task returns the credits once the queue has space.
+                            // No credits can be returned: a SEND already carried them, or the
+                            // receive queue has filled meanwhile. The connection's task retries
+                            // once the queue has space.
                             self.task_notify.notify_one();
                             continue;
                         }
@@ -271,8 +272,8 @@ impl VerbsLink {
         });
     }
 
-    /// Takes the credits to piggyback on an outgoing SEND. Returns 0 while the receive queue is
-    /// full.
+    /// Takes the credits owed to the peer, to return them in the header of an outgoing SEND.
+    /// Returns 0 while the receive queue is full, so that the peer has to wait.
     fn take_owed_credits(&self, state: &mut State) -> u16 {
         if !self.pair.receive_queue.has_space() {
             return 0;

@@ -18,7 +18,7 @@ use std::time::Instant;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Debug)]
 pub(super) enum Phase {
     Open,
-    /// Only the `Bye` may still be posted.
+    /// Only the `Bye` (the connection's final message) may still be posted.
     Closing,
     /// Nothing may be posted.
     Closed,
@@ -40,16 +40,18 @@ pub(super) struct State {
     /// Number of consumed local receives whose credits have not been returned to the peer.
     pub(super) owed_credits: u32,
     pub(super) is_credit_return_queued: bool,
-    /// When the oldest queued operation started to wait for a credit. Set only if nothing else
-    /// blocks that operation.
+    /// When the oldest queued operation started to wait for a credit. Set only if the missing
+    /// credit is all that keeps the operation from being posted.
     pub(super) credit_wait_started_at: Option<Instant>,
     /// Number of receives posted to the device.
     pub(super) posted_receive_count: usize,
     pub(super) partial_message: Vec<u8>,
     pub(super) bye_state: ByeState,
-    /// Failed operations, whose memory is held until the queue pair is destroyed.
+    /// Failed operations. The device may still access their memory, so they are held until the
+    /// queue pair is destroyed.
     pub(super) failed_operations: Vec<Operation>,
-    /// Windows that the device did not invalidate before the connection ended.
+    /// Windows that the device did not invalidate before the connection ended. Teardown deallocates
+    /// them instead.
     pub(super) unclosed_windows: Vec<ClosingWindow>,
 }
 
@@ -63,7 +65,8 @@ pub(super) enum ByeState {
 /// A queued work request, with the sequence number of its operation.
 pub(super) struct QueuedRequest {
     pub(super) sequence: u64,
-    /// Set on the last request of a chain.
+    /// Whether the device must report this request's completion. Set on the last request of a
+    /// chain.
     pub(super) signalled: bool,
     pub(super) data: DataRequest,
 }
@@ -136,7 +139,8 @@ impl State {
         }
     }
 
-    /// Returns whether no sends or receives are outstanding on the device.
+    /// Returns whether the device has no outstanding work requests or receives, and no thread is
+    /// posting.
     pub(super) fn is_drained(&self) -> bool {
         self.posted_requests.is_empty() && self.posted_receive_count == 0 && !self.is_posting
     }
@@ -175,7 +179,8 @@ impl State {
         None
     }
 
-    /// Takes the windows that the device will no longer invalidate.
+    /// Takes all windows that still wait for an invalidation, which the device will never execute
+    /// now that the connection has ended.
     pub(super) fn take_unclosed_windows(&mut self) -> Vec<ClosingWindow> {
         let queued_windows = std::mem::take(&mut self.control_queue)
             .into_iter()

@@ -1,17 +1,18 @@
 //! Remote access permissions (grants), enforced by the RDMA device. Each grant is a type 2 memory
 //! window bound to exactly one range, one queue pair and one access right.
 //!
-//! A window is bound by a work request on the connection itself, so a message posted later cannot
-//! overtake the binding. However, the peer may learn the grant's key through another channel, so
-//! the caller also waits briefly for the binding to complete.
+//! A window is bound by a work request on the connection itself, so a message that is posted later
+//! cannot reach the peer before the window is bound. However, the peer may learn the grant's key
+//! through another channel, so `open_window` also waits briefly for the bind to complete.
 //!
 //! Another work request (`IBV_WR_LOCAL_INV`) closes the window. Once that request completes, no
 //! access is in progress, and no new access can succeed. The window is then reused for a later
 //! grant on the same connection.
 //!
-//! Windows are allocated during connection setup, reused, and freed during teardown. On hardware,
-//! allocating or freeing one is a firmware command that takes longer than a small transfer
-//! (`mlx5_alloc_mw` and `mlx5_dealloc_mw` in rdma-core's `providers/mlx5/verbs.c` call the kernel).
+//! Windows are allocated during connection setup, reused, and freed only during teardown. The
+//! reason is that on hardware, allocating or freeing one is a firmware command that takes longer
+//! than a small transfer (`mlx5_alloc_mw` and `mlx5_dealloc_mw` in rdma-core's
+//! `providers/mlx5/verbs.c` call the kernel).
 //!
 //! A closed connection executes no work requests. Its windows are therefore closed by deallocation,
 //! which blocks until accesses in progress have finished.
@@ -33,12 +34,13 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How long to busy-wait for the completion after opening or closing a window. An idle device needs
-/// less time than this.
+/// How long to busy-wait for a window's bind or invalidation to complete. An idle device needs less
+/// time than this.
 const SPIN_TIME: Duration = Duration::from_micros(50);
 /// `SPIN_TIME` for software devices, where a kernel thread does the work.
 const SPIN_TIME_SOFTWARE: Duration = Duration::from_millis(5);
-/// Maximum window size. mlx5 rejects larger bindings, and a rejected post breaks the connection.
+/// Maximum window size. mlx5 rejects a bind of a larger range, and that would fail the whole
+/// connection.
 const WINDOW_BYTES_MAX: u32 = 1 << 31;
 /// Number of windows preallocated per connection. More are allocated on demand and kept for reuse.
 const INITIAL_WINDOWS: usize = 16;
@@ -54,7 +56,8 @@ impl VerbsLink {
         }
     }
 
-    /// Takes the least recently closed window, so that keys are reused as late as possible.
+    /// Takes the window that has been free the longest, so that keys are reused as late as
+    /// possible. Allocates a window if none is free.
     fn take_free_window(&self) -> io::Result<MemoryWindow> {
         let free_window = self.free_windows.lock().pop_front();
         free_window.map_or_else(|| MemoryWindow::allocate(&self.device.domain), Ok)
@@ -156,8 +159,8 @@ impl VerbsLink {
         Ok(GrantKey::Device(key, Box::new(grant)))
     }
 
-    /// Registers exactly this range. The caller must store the returned region in `grant`, which
-    /// keeps the memory alive.
+    /// Registers exactly this range with the device. The caller must store the returned region in
+    /// `grant`, so that the region is dropped before the memory that `grant` keeps alive.
     fn register_range(
         &self,
         grant: &WindowGrant,
@@ -186,8 +189,8 @@ impl VerbsLink {
             );
         }
         let range_start = base.as_ptr().wrapping_add(offset);
-        // SAFETY: the range lies in the pool's mapping, which the device keeps alive, or in
-        // caller-owned memory, which `grant` keeps alive. The region and its window are dropped
+        // SAFETY: the range lies in the pool's mapping, which `self.device` keeps alive, or in
+        // externally owned memory, which `grant` keeps alive. The region and its window are dropped
         // before that memory.
         unsafe { Region::register(&device.domain, range_start, bytes as usize, address, access) }
     }
@@ -210,8 +213,8 @@ impl VerbsLink {
         }
     }
 
-    /// Queues the invalidation of a window. If the connection has ended, the device executes no
-    /// more requests, so the window is returned to the caller instead.
+    /// Queues the invalidation of a window, and returns `None`. If the connection has ended, the
+    /// device executes no more requests, so the window is handed back to the caller instead.
     pub(super) fn post_invalidation(&self, closing_window: ClosingWindow) -> Option<ClosingWindow> {
         {
             let mut state = self.state.lock();

@@ -1,7 +1,8 @@
-//! **Legacy: only for peers of release be64bb09**, which encrypt their connections without using
-//! TLS. Remove this module when that release is no longer supported.
+//! **Legacy: only for peers that run release be64bb09** (a git commit id), which encrypts
+//! connections without TLS. Remove this module when that release is no longer supported.
 //!
 //! Key agreement with forward secrecy: the shared keys cannot be derived from any stored secret.
+//! Each end's handshake nonce is also its ephemeral X25519 public key.
 //!
 //! ```text
 //! secret           = HKDF-SHA256, extract: salt = session key of the handshake, input = X25519 of both nonces
@@ -12,7 +13,7 @@
 //! ```
 //!
 //! The session key is derived from the cluster key and both nonces, so a peer without the cluster
-//! key cannot derive the secret.
+//! key cannot derive `secret`.
 
 pub(crate) mod record;
 
@@ -71,7 +72,7 @@ impl EphemeralKeyPair {
     }
 }
 
-/// Returns the record ciphers for the two directions of a stream.
+/// Returns this end's encryptor for outgoing records and its decryptor for incoming records.
 pub(crate) fn record_ciphers(
     secret: &SharedSecret,
     is_initiator: bool,

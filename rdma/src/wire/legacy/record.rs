@@ -1,4 +1,5 @@
-//! The format of encrypted records that release be64bb09 uses in place of TLS.
+//! The format of encrypted records that the release at commit be64bb09 uses in place of TLS. In the
+//! layout below, each field starts with its byte offset, and sizes in bytes are in parentheses.
 //!
 //! ```text
 //! 0 plain-text length (4), 1 to 16,384   4 AES-256-GCM ciphertext   … tag (16)
@@ -9,7 +10,8 @@
 //!
 //! All numbers are little-endian. A modified, replayed, dropped or reordered record fails
 //! authentication and ends the stream. Records are limited to 16 KiB so that each stays in a core's
-//! L1 cache while it is copied, encrypted and copied again. No key encrypts more than 16 GiB.
+//! L1 cache while it is copied, encrypted and copied again. Because keys rotate, no key encrypts
+//! more than 16 GiB.
 
 use crate::wire::keys::RecordKeys;
 use aws_lc_rs::aead::Aad;
@@ -33,8 +35,9 @@ impl Sealer {
         Self(keys)
     }
 
-    /// Encrypts `parts` into whole records and appends them to `out`, until at least `limit` bytes
-    /// are consumed or the input ends. Returns the number of input bytes consumed.
+    /// Encrypts the concatenation of `parts` into records, and appends them to `out`. Stops when
+    /// the input ends, or after the record that brings the consumed input to at least `limit`
+    /// bytes. Returns the number of input bytes consumed.
     pub fn seal<'a>(
         &mut self,
         parts: impl IntoIterator<Item = &'a [u8]>,
@@ -108,9 +111,9 @@ impl Opener {
         }
     }
 
-    /// Returns the next decrypted bytes: at least one byte, or an empty slice at end of stream.
-    /// `receive` reads the available ciphertext from the stream, and its errors are propagated.
-    /// After `WouldBlock`, the call can be retried.
+    /// Returns the next decrypted bytes without consuming them, like `BufRead::fill_buf`. The slice
+    /// is empty only at end of stream. `receive` reads the available ciphertext from the stream,
+    /// and its errors are propagated. After `WouldBlock`, the call can be retried.
     pub fn fill(
         &mut self,
         mut receive: impl FnMut(&mut [u8]) -> io::Result<usize>,

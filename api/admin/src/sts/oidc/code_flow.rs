@@ -1,7 +1,8 @@
 //! Browser sign-in: the authorization code flow with PKCE (OpenID Connect Core, RFC 6749 and 7636).
 //!
-//! The state, nonce and code verifier are separate hashes of one secret per sign-in attempt.
-//! Knowing one of these values reveals neither the secret nor the other two.
+//! Each sign-in attempt has one secret. The OAuth `state`, the `nonce` and the PKCE code verifier
+//! are three different hashes of that secret, so knowing one of them reveals neither the secret nor
+//! the other two.
 
 use super::fetch::{self, FormPost, Resource};
 use super::jwt::UnverifiedToken;
@@ -60,8 +61,8 @@ fn truncate_for_quoting(message: &str) -> String {
 impl From<ProviderError> for SignInError {
     fn from(error: ProviderError) -> Self {
         match error {
-            // Anyone can start a sign-in without authenticating, so log the connection details
-            // instead of returning them.
+            // Anyone can start a sign-in without authenticating, so log the details of the failure
+            // instead of revealing them to the browser.
             ProviderError::Unreachable(error) => {
                 tracing::warn!(
                     error = error.to_string(),
@@ -102,7 +103,7 @@ impl SignInAttempt {
         &self.0
     }
 
-    /// Whether the `state` of a callback belongs to this attempt.
+    /// Whether the `state` parameter of the provider's callback belongs to this attempt.
     pub fn matches_state(&self, state: &str) -> bool {
         state == self.derive_value("state")
     }
@@ -189,8 +190,8 @@ impl OAuthClient {
                 authorization = Some(format!("Basic {}", STANDARD.encode(credentials)));
             }
         }
-        // Omit `client_id` with Basic authentication. Some providers treat it as a second
-        // authentication method, and RFC 6749 allows only one.
+        // Omit the `client_id` form field when using Basic authentication. Some providers treat the
+        // field as a second authentication method, and RFC 6749 allows only one.
         if authorization.is_none() {
             fields.push(("client_id", self.id.as_str()));
         }
@@ -206,8 +207,9 @@ impl OAuthClient {
                 "the provider's response has no ID token; check that the provider supports the `openid` scope",
             )
         })?;
-        // Only the nonce is checked here, because STS does not know about the sign-in attempt. STS
-        // verifies the rest of the token.
+        // Check only the nonce, which STS cannot check because it does not know about the sign-in
+        // attempt. STS verifies the rest of the token when the console page exchanges it for
+        // credentials.
         let token = UnverifiedToken::parse(&response.id_token)
             .ok_or_else(|| SignInError::rejected("the provider's ID token cannot be parsed"))?;
         if token.claim("nonce") != Some(attempt.derive_value("nonce").as_str()) {

@@ -1,16 +1,16 @@
 //! HTTP client for identity providers.
 //!
-//! The destination of a request is not trusted: any principal that may create providers can choose
-//! it, and so can the providers and their DNS servers. The following rules prevent server-side
-//! request forgery:
+//! The destination of a request is not trusted. Any principal that may create providers can choose
+//! it, and so can a provider, through its discovery document or its DNS records. The following
+//! rules prevent server-side request forgery:
 //!
 //! - HTTPS is required, unless both the provider's URL and the requested URL are on localhost.
 //! - A host may resolve to a loopback or link-local address only if the provider is on localhost,
 //!   or `local_identity_providers` is set. The check applies to the resolved addresses, not to host
 //!   names.
 //! - Redirects are not followed.
-//! - Clients never receive a provider's raw response. Only public keys and the ID token of the user
-//!   who is signing in are extracted from it.
+//! - The gateway never passes a provider's raw response to its own clients. It extracts only public
+//!   keys and the ID token of the user who is signing in.
 
 use super::issuer::{Issuer, IssuerError};
 use bytes::Bytes;
@@ -34,8 +34,8 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 const ADDRESSES_MAX: usize = 4;
 /// Timeout for connecting. Shorter than [`FETCH_TIMEOUT`], to leave time for the response.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
-/// Timeout for the DNS lookup when a proxy is used. In that case a failed lookup is not an error,
-/// because the proxy can resolve the name itself.
+/// Timeout for the DNS lookup when a proxy is used and local addresses are allowed. In that case a
+/// failed lookup is not an error, because the proxy can resolve the name itself.
 const PROXIED_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -46,7 +46,7 @@ pub enum FetchError {
          provider are on this machine"
     )]
     UrlNotAllowed(String),
-    /// The host name resolves only to local addresses, which are not allowed.
+    /// The host name resolves only to loopback or link-local addresses, which are not allowed.
     #[error(
         "{0} resolves to the local address {1}; if that is intended, set \
          `local_identity_providers = true` for the gateway"
@@ -72,7 +72,7 @@ pub enum Resource<'a> {
     Discovery,
     /// The signing keys.
     Keys,
-    /// The response to a POST of this form.
+    /// Posts this form, for example to the token endpoint, and fetches the response.
     Form(&'a FormPost),
 }
 
@@ -112,8 +112,8 @@ async fn fetch_with_lookup(
     let fetch_future = async {
         let forbids_local_addresses = !issuer.allows_local_addresses && !is_provider_local;
         let addresses = if !forbids_local_addresses && is_proxied(&uri) {
-            // Connect directly if the name resolves to a local address. Otherwise let the proxy
-            // resolve the name.
+            // If the name resolves to a local address, pin the resolved addresses, which makes the
+            // client bypass the proxy. Otherwise pin none, and let the proxy resolve the name.
             let resolved_addresses = timeout(PROXIED_LOOKUP_TIMEOUT.scaled(), lookup)
                 .await
                 .ok()

@@ -34,13 +34,13 @@ pub enum IssuerError {
     Task(#[from] JoinError),
 }
 
-/// Connection settings for one identity provider. Configuring a provider here does not make it
-/// trusted; the provider must also be registered with IAM.
+/// Connection settings for one identity provider. These settings do not make the cluster trust the
+/// provider's tokens; for that, the provider must also be registered with IAM.
 #[derive(Clone, Debug, Default)]
 pub struct IdentityProviderConfig {
     /// The issuer's URL.
     pub url: String,
-    /// PEM certificates that replace the system's roots.
+    /// A PEM file of CA certificates to trust instead of the system's root certificates.
     pub ca_file: Option<PathBuf>,
     /// File with a bearer token to send when fetching the discovery document and the signing keys.
     pub token_file: Option<PathBuf>,
@@ -80,7 +80,7 @@ impl IdentityProviderConfig {
     }
 }
 
-/// The connection settings of all providers.
+/// The connection settings of all identity providers, which OpenID Connect calls issuers.
 pub struct Issuers {
     allows_local_addresses: bool,
     configs: Vec<IdentityProviderConfig>,
@@ -96,7 +96,8 @@ impl Issuers {
         }
     }
 
-    /// Returns the issuer with this URL, with its connection settings if it has any.
+    /// Returns the issuer with this URL. An issuer that is not configured gets the default
+    /// connection settings.
     pub fn get<'a>(&'a self, url: &'a str) -> Issuer<'a> {
         let config = self
             .configs
@@ -142,9 +143,10 @@ impl Issuer<'_> {
 
     /// Returns the `Authorization` header for a GET of `uri`, or `None` if no token should be sent.
     ///
-    /// A discovery document can name any host. The token is therefore sent only to the issuer's own
-    /// origin, or to a host whose certificate the configured CA has signed. The second case is for
-    /// Kubernetes, whose discovery document gives a key URL with the API server's IP address.
+    /// A discovery document can point to any host. The token is therefore sent only to the issuer's
+    /// own origin, or over HTTPS to a host that is verified against the configured `ca_file`.
+    /// Kubernetes needs the second case, because the `jwks_uri` in its discovery document contains
+    /// the API server's IP address.
     pub(super) async fn bearer_token(self, uri: &Uri) -> Result<Option<HeaderValue>, IssuerError> {
         let Some(IdentityProviderConfig {
             token_file: Some(file),

@@ -1,8 +1,9 @@
 //! Parses and verifies the signed JSON Web Tokens of identity providers (RFC 7515, 7519), and
 //! parses the providers' keys (RFC 7517).
 //!
-//! A token's algorithm is accepted only if the key supports it. A public RSA key is therefore never
-//! used as an HMAC secret, and unsigned tokens are rejected.
+//! The algorithm that a token names is accepted only if the verification key supports it. An
+//! attacker therefore cannot have a public RSA key used as an HMAC secret, and unsigned tokens are
+//! rejected.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -59,7 +60,7 @@ impl<'a> UnverifiedToken<'a> {
         self.claim("iss")
     }
 
-    /// Returns a string claim.
+    /// Returns the value of a string claim, which has not been verified.
     pub fn claim(&self, name: &str) -> Option<&str> {
         self.claims.get(name)?.as_str()
     }

@@ -1,8 +1,9 @@
-//! Validates tokens from OpenID Connect identity providers: issuer, audience and subject.
+//! Validates tokens from OpenID Connect identity providers: signature, validity period, issuer,
+//! audience and subject.
 //!
-//! A provider's keys are located through its discovery document, and cached for an hour. A token
-//! with an unknown key triggers a refresh. Tokens come from unauthenticated clients, so refreshes
-//! are limited to one per provider every ten seconds.
+//! A provider's signing keys are located through its discovery document, and cached for an hour. A
+//! token signed with an unknown key triggers a refresh. Tokens come from unauthenticated clients,
+//! so each provider's keys are refreshed at most once every ten seconds.
 
 pub mod code_flow;
 mod fetch;
@@ -142,7 +143,7 @@ pub fn audiences(claims: &Claims) -> Vec<&str> {
     }
 }
 
-/// Returns the strings of a claim that is a string or a list.
+/// Returns the values of a claim, which may be one string or a list of strings.
 pub fn claim_strings(claim: Option<&Value>) -> Vec<&str> {
     match claim {
         Some(Value::String(text)) => vec![text],
@@ -215,8 +216,8 @@ impl KeyCache {
             return cache.clone();
         }
         if caches.len() >= PROVIDERS_MAX {
-            // The limit equals IAM's provider limit, so a full cache must include deleted
-            // providers. Clear the cache; keys are fetched again on demand.
+            // `PROVIDERS_MAX` equals IAM's limit, so a full map must contain providers that have
+            // been deleted. Clear the whole map; keys are fetched again on demand.
             caches.clear();
         }
         let cache = Arc::new(Self {
@@ -275,7 +276,8 @@ struct DiscoveryDocument {
 /// document.
 async fn fetch_keys(issuer: Issuer<'_>) -> Result<Vec<VerificationKey>, ProviderError> {
     let jwks = match issuer.config.and_then(|config| config.jwks_url.as_deref()) {
-        // The operator configured this URL, so trust it as much as the issuer's own URL.
+        // The operator configured `jwks_url`, so treat it as the issuer's own URL when deciding
+        // whether it may be on localhost and may receive the bearer token.
         Some(url) => fetch::request(url, Issuer { url, ..issuer }, Resource::Keys).await?,
         None => {
             fetch::request(

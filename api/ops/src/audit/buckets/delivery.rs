@@ -1,5 +1,6 @@
 //! Delivers buffered access log lines by storing them as objects in the target bucket. The objects
-//! are written through the regular PUT path, on behalf of the bucket's owner.
+//! are written through the regular PUT path, on behalf of the source bucket's owner, who must also
+//! own the target bucket.
 
 use super::{BucketLogs, LogKeyFormat, LogStream, LogTarget, PendingLines};
 use crate::dates::datetime_from_ms;
@@ -49,8 +50,8 @@ pub async fn run_delivery_loop(
 }
 
 impl BucketLogs {
-    /// Stores all buffered lines. If a write fails with an access error, its lines are dropped.
-    /// After any other error, the lines are kept for the next flush.
+    /// Writes each log stream's buffered lines as one object. If the target bucket is missing or
+    /// the write is denied, drops the lines. After any other error, keeps them for the next flush.
     pub async fn flush(&self, backend: &dyn Backend, region: &str) {
         let PendingLines {
             streams,
@@ -95,8 +96,8 @@ impl BucketLogs {
 }
 
 impl LogTarget {
-    /// Generates the key for a new log object of `source_bucket`. Returns `None` if the prefix
-    /// makes the key too long.
+    /// Generates the key for a new object that holds access logs of `source_bucket`. Returns `None`
+    /// if the configured prefix makes the key too long.
     pub fn generate_key(
         &self,
         source_bucket: &BucketName,

@@ -12,7 +12,8 @@ use time::macros::format_description;
 const TIME_FORMAT: &[BorrowedFormatItem<'_>] =
     format_description!("[day]/[month repr:short]/[year]:[hour]:[minute]:[second] +0000");
 
-/// Query parameters that select a subresource, each with its resource name in Amazon's logs.
+/// Query parameters that select a subresource, each with the name that the subresource has in the
+/// operation field of Amazon's logs.
 const SUBRESOURCES: [(&str, &str); 31] = [
     ("uploads", "UPLOADS"),
     ("delete", "MULTI_OBJECT_DELETE"),
@@ -47,8 +48,8 @@ const SUBRESOURCES: [(&str, &str); 31] = [
     ("quota", "QUOTA"),
 ];
 
-/// One request in a bucket's access log. Strings hold the client's input, not yet escaped or
-/// truncated.
+/// One request in a bucket's access log. The string fields may hold raw client input; `format_line`
+/// escapes and truncates them.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct AccessLogEntry<'a> {
     /// Arrival time, in milliseconds since the Unix epoch.
@@ -80,7 +81,7 @@ pub struct AccessLogEntry<'a> {
     pub version_id: Option<&'a str>,
     /// `SigV4` or `SigV2`.
     pub signature_version: Option<&'a str>,
-    /// The TLS cipher suite, by its OpenSSL name.
+    /// The OpenSSL name of the TLS cipher suite.
     pub cipher: Option<&'a str>,
     /// `AuthHeader` or `QueryString`.
     pub authentication_type: Option<&'a str>,

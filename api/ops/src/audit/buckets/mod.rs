@@ -1,8 +1,8 @@
 //! S3 server access logging. Each gateway buffers log lines in Amazon's format, and stores them as
 //! objects in the target bucket that the source bucket's owner has configured.
 //!
-//! Delivery is best effort, as on S3: buffered lines are lost if a gateway crashes, and lines are
-//! dropped when the buffer is full.
+//! Delivery is best effort, as on S3: buffered lines are lost if a gateway crashes, and new lines
+//! are dropped while the buffer is full.
 
 mod delivery;
 mod line;
@@ -27,7 +27,8 @@ const BUFFER_BYTES_MAX: usize = 16 << 20;
 /// Maximum size of one log stream's buffered lines, so that a busy bucket leaves space for the
 /// others.
 const STREAM_BYTES_MAX: usize = BUFFER_BYTES_MAX / 4;
-/// A log stream is flushed when it reaches this size.
+/// When a log stream's buffered lines reach this size, all streams are flushed without waiting for
+/// the delivery interval.
 const FLUSH_THRESHOLD_BYTES: usize = 1 << 20;
 
 /// The destination of a bucket's access logs.
@@ -47,11 +48,12 @@ pub enum LogKeyFormat {
     #[default]
     #[serde(rename = "Unsaid")]
     Unspecified,
-    /// The prefix, followed by the time.
+    /// The configured prefix, followed by the delivery time and a random suffix.
     Simple,
-    /// Partitioned by account, region, bucket, and the day of the requests.
+    /// Keys are partitioned by account, region, source bucket, and the day on which the requests
+    /// arrived.
     ByEventTime,
-    /// Partitioned by account, region, bucket, and the day of delivery.
+    /// Keys are partitioned by account, region, source bucket, and the day of delivery.
     ByDeliveryTime,
 }
 

@@ -49,8 +49,8 @@ enum SignatureType {
 }
 
 impl HttpConditionSource {
-    /// Captures a request. `is_rdma_control` is set for an RDMA control request. The headers of
-    /// such a request do not describe the transferred object.
+    /// Copies the parts of a request that condition keys are derived from. `is_rdma_control` marks
+    /// an S3-over-RDMA control request, whose headers do not describe the transferred object.
     pub fn new(
         parts: &Parts,
         signature: &SignatureKind,
@@ -90,8 +90,9 @@ impl HttpConditionSource {
         })
     }
 
-    /// Whether a header may become a condition key. The header must either describe the client, or
-    /// be one that the operation acts on.
+    /// Whether a condition key may be derived from a header. The header must either describe the
+    /// client, or be one that the operation really uses; otherwise a client could satisfy a policy
+    /// with a header that has no effect.
     fn is_condition_header(&self, name: &str, query: &Query) -> bool {
         match name {
             "user-agent" | "referer" => true,
@@ -112,8 +113,8 @@ fn signature_age_condition(signed_at: &str) -> Option<ConditionValue> {
     ))
 }
 
-/// Returns the condition keys that describe a form upload's signature. `date` is the
-/// `x-amz-date` field. SigV2 does not sign that field, so it is ignored for SigV2.
+/// Returns the condition keys that describe a form upload's signature. `date` is the `x-amz-date`
+/// field; it is ignored for SigV2, which does not sign it.
 pub fn form_signature_conditions(is_v2: bool, date: Option<&str>) -> Vec<ConditionValue> {
     let version_condition = (
         "s3:signatureversion".to_owned(),

@@ -6,7 +6,7 @@ use hyper::header::{HeaderName, HeaderValue};
 
 const COPY_SOURCE_HEADER: HeaderName = HeaderName::from_static("x-amz-copy-source");
 
-/// Returns the replacement header, if the copy source needs rewriting.
+/// Returns the header's name and new value, or `None` if the copy source needs no rewriting.
 pub fn rewrite_header(headers: &HeaderMap) -> Option<(HeaderName, Option<HeaderValue>)> {
     let original_value = headers.get(COPY_SOURCE_HEADER)?;
     let escape_byte = |byte: &u8| match byte {

@@ -9,9 +9,9 @@ use tenfour_ops::dates::http_date;
 use time::format_description::well_known::{Iso8601, Rfc2822, Rfc3339};
 use time::{OffsetDateTime, PrimitiveDateTime};
 
-/// The date headers, each with a flag that says whether an invalid date is ignored (RFC 9110,
-/// section 13.1.3). The flag is false for conditions that must not be skipped, such as the
-/// conditions on a copy's source.
+/// Pairs of a date header's name and whether the header is ignored if its date is invalid (RFC
+/// 9110, section 13.1.3). Conditions that must not be skipped, such as those on a copy's source,
+/// are not ignored.
 const DATE_HEADERS: [(&str, bool); 7] = [
     ("expires", true),
     ("if-modified-since", true),

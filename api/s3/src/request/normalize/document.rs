@@ -35,12 +35,13 @@ const XML_SUBRESOURCES: [&str; 16] = [
     "website",
 ];
 
-/// The tags of a CreateBucket request, as a standalone `Tagging` document. They are saved here
-/// because s3s drops them.
+/// Request extension that holds the tags of a CreateBucket request as a standalone `Tagging`
+/// document, because s3s drops them when it parses the request.
 #[derive(Clone)]
 pub struct BucketTags(pub String);
 
-/// The content of `<BlockedEncryptionTypes>`, an element that s3s does not know.
+/// Request extension that holds the content of `<BlockedEncryptionTypes>`, an element that s3s does
+/// not know.
 #[derive(Clone)]
 pub struct BlockedEncryptionTypes(pub String);
 
@@ -62,11 +63,12 @@ pub fn has_xml_body(parts: &Parts) -> bool {
 }
 
 /// Reads the request's XML document, and normalises it for s3s. Digests and signatures are checked
-/// against the original bytes.
+/// against the original bytes. Elements that s3s does not support are saved in the request's
+/// extensions.
 pub async fn read(request: &mut S3Request<Body>) -> S3Result<Body> {
     let max_bytes = usize::try_from(XML_BYTES_MAX).unwrap_or(usize::MAX);
-    // s3s hides the cause of a read failure, so report it as a signature mismatch. If the body
-    // failed for another reason, the handler reports the error recorded in `BodyState` instead.
+    // s3s hides the cause of a read failure, so assume a signature mismatch. If the body failed for
+    // another reason, the HTTP handler replaces this error with the one recorded in `BodyState`.
     let read_result = request.input.store_all_limited(max_bytes).await;
     let xml = read_result.map_err(|_| to_s3_error(SourceError::SignatureMismatch))?;
     if is_aws_chunked(&request.headers) {
@@ -97,7 +99,8 @@ pub async fn read(request: &mut S3Request<Body>) -> S3Result<Body> {
     Ok(document.into())
 }
 
-/// Splits an encryption configuration into its `BlockedEncryptionTypes` and the rest.
+/// Removes the `BlockedEncryptionTypes` element from an encryption configuration. Returns the
+/// remaining document and the element's content.
 fn split_blocked_types(document: &[u8]) -> Option<(String, BlockedEncryptionTypes)> {
     let text = std::str::from_utf8(document)
         .ok()

@@ -10,10 +10,11 @@
 //!
 //! For an invalid `Range`, RFC 9110 (section 14.2) and S3 respond with the whole object.
 //!
-//! The signature may cover any of the values listed above, so they cannot be changed before it is
-//! verified. s3s first verifies the original request and routes it here. The request is then
-//! normalised, stripped of its signature, and passed back to s3s with the verified requester in its
-//! extensions. The requester cannot be forged, because a client cannot set a request's extensions.
+//! The signature may cover any of these values, so they cannot be changed before it is verified.
+//! s3s first verifies the original request and passes it to [`NormalizingRoute`]. The route
+//! normalises the request, strips its signature, and passes it back to s3s with the verified
+//! requester in its extensions. The requester cannot be forged, because a client cannot set a
+//! request's extensions.
 
 mod copy_source;
 pub mod dates;
@@ -37,8 +38,8 @@ use tenfour_ops::requester::Requester;
 /// normalises it instead.
 const EXPIRES_HEADER: &str = "expires";
 
-/// Returns the canonical spelling of a value, or `None` to leave the value unchanged. An empty
-/// result removes a query parameter.
+/// Returns the canonical spelling of a value, or `None` to leave the value unchanged. For a query
+/// parameter, an empty string removes the parameter.
 type RewriteFn = fn(&str) -> Option<String>;
 
 const HEADER_REWRITES: [(&str, RewriteFn); 4] = [
@@ -107,7 +108,8 @@ pub fn canonicalize_headers(headers: &HeaderMap) -> Option<HeaderMap> {
     Some(headers.iter().filter_map(canonicalize).collect())
 }
 
-/// Request extension that marks a request for normalisation.
+/// Request extension that marks a request for normalisation, and lists the changes to make once its
+/// signature is verified.
 #[derive(Clone)]
 struct PendingRewrites {
     /// Headers to replace, or to remove if the value is `None`.
@@ -115,8 +117,8 @@ struct PendingRewrites {
     has_xml_body: bool,
 }
 
-/// The headers after [`canonicalize_headers`], but before further rewriting for s3s. An object's
-/// metadata headers are taken from this copy.
+/// Request extension with the headers after [`canonicalize_headers`], but before further rewriting
+/// for s3s. The headers that are stored with an object are taken from this copy.
 #[derive(Clone)]
 struct CanonicalHeaders(HeaderMap);
 
@@ -189,8 +191,8 @@ pub fn cloned_canonical_headers(extensions: &Extensions) -> Option<HeaderMap> {
         .map(|canonical_headers| canonical_headers.0.clone())
 }
 
-/// An s3s route that normalises marked requests, and forwards them to the inner service without
-/// their signature.
+/// An s3s route that normalises the requests that [`mark_for_normalization`] has marked, and
+/// forwards them to the inner service without their signature.
 pub struct NormalizingRoute(pub S3Service);
 
 #[async_trait::async_trait]

@@ -118,7 +118,7 @@ struct DocumentWriter {
     output: Option<Writer<Vec<u8>>>,
     depth: usize,
     pending_text: String,
-    /// Whether the innermost open element has no child elements.
+    /// Whether the innermost open element has had no child elements so far.
     is_leaf: bool,
 }
 

@@ -1,8 +1,10 @@
-//! `POST /BUCKET?bundle`: many objects as one tar stream, in the form that Tigris defined.
+//! Bundle requests (`POST /BUCKET?bundle`), which return many objects as one tar stream. The API is
+//! that of the Tigris object store.
 //!
-//! The keys are looked up a few hundred at a time, and each is authorized and audited as a GET. A task
-//! produces the archive only as fast as the client reads it. An error after the status line closes
-//! the connection, so that no client mistakes a part for the whole archive.
+//! The keys are looked up a few hundred at a time, and each is authorized and audited as a GET. A
+//! task produces the archive only as fast as the client reads it. An error after the status line
+//! has been sent closes the connection, so that no client mistakes a truncated archive for a
+//! complete one.
 
 mod output;
 mod request;
@@ -50,17 +52,20 @@ use tokio::time::timeout;
 
 /// Number of keys that are looked up together.
 const KEYS_PER_LOOKUP: usize = 256;
-/// Time limit of a response, as at Tigris. It also limits how long a slow client keeps replaced
-/// objects from being collected.
+/// Maximum duration of a response, the same as Tigris's. It also limits how long a slow client can
+/// delay garbage collection of objects that were overwritten or deleted.
 const RESPONSE_TIMEOUT: Duration = Duration::from_mins(15);
-/// Memory for all bundles in progress, apart from object data in the gateway's pool.
+/// Memory budget for all bundles in progress, excluding object data in the gateway's buffer pool.
 const MEMORY_BUDGET_BYTES: u64 = 1 << 30;
-/// The part of it that one user may hold, so that a user's stalled bundles do not block the others.
+/// The share of `MEMORY_BUDGET_BYTES` that one user may hold, so that one user's stalled bundles do
+/// not block other users.
 const USER_BUDGET_BYTES: u64 = MEMORY_BUDGET_BYTES / 2;
-/// A bundle is charged this much for its output and its open objects, and more for each key.
+/// Memory charged per bundle for its output buffers and open objects. Each key is charged on top:
+/// `KEY_OVERHEAD_BYTES`, plus `KEY_COPIES` times its length.
 const BUNDLE_OVERHEAD_BYTES: usize = 2 << 20;
 const KEY_OVERHEAD_BYTES: usize = 1 << 10;
-/// Number of copies of each key in a bundle's requests and audit entries.
+/// Number of copies of each key that a bundle keeps in memory, in its access requests and audit
+/// entries.
 const KEY_COPIES: usize = 5;
 
 pub fn is_bundle_request(parts: &Parts, rules: &RequestRules) -> bool {
@@ -75,7 +80,7 @@ pub struct BundleRoute {
     key_usage: KeyUsageRecorder,
     request_counters: Arc<RequestCounters>,
     memory_budget: MemoryBudget,
-    /// By account, for the users that have a bundle in progress.
+    /// The memory budget of each account that has a bundle in progress.
     user_budgets: Mutex<HashMap<String, Weak<MemoryBudget>>>,
 }
 
@@ -108,7 +113,8 @@ impl BundleRoute {
         }
     }
 
-    /// Charges memory to the user and to the gateway, until the result is dropped.
+    /// Reserves `bytes` from both the account's and the gateway's budget, until the returned guard
+    /// is dropped. Returns `None` on timeout.
     async fn reserve_memory(&self, account: &str, bytes: u64) -> Option<impl Send + use<>> {
         let user_budget = {
             let mut budgets = self.user_budgets.lock();
@@ -146,7 +152,8 @@ impl BundleRoute {
         let access = requester.access_request(bucket.clone(), expected_owner.as_deref());
         LookupAuthorizer(&access).resolve_bucket(&*backend).await?;
 
-        // s3s hides why a body failed. Any reason other than its signature replaces this error.
+        // s3s hides the cause of a read failure, so assume a signature mismatch. If the body failed
+        // for another reason, the HTTP handler replaces this error.
         let body = request
             .input
             .store_all_limited(XML_BYTES_MAX as usize)
@@ -218,7 +225,7 @@ impl BundleRoute {
 struct Bundle {
     backend: Arc<dyn Backend>,
     keys: Vec<String>,
-    /// One for each key.
+    /// For each of `keys`, its read request, or the error if the key is invalid.
     reads: Vec<Result<BatchRead, Rejection>>,
     customer_key: Option<CustomerKey>,
     on_error: OnError,
@@ -227,14 +234,15 @@ struct Bundle {
 }
 
 impl Bundle {
-    /// Opens the next objects, from the key at `position` on.
+    /// Opens up to `KEYS_PER_LOOKUP` objects, starting with the key at index `position`.
     async fn open(&self, position: usize) -> Vec<OpenResult> {
         let reads = &self.reads[position..self.reads.len().min(position + KEYS_PER_LOOKUP)];
         batch::open_many(&*self.backend, reads, self.customer_key.as_ref()).await
     }
 
-    /// Continues `errors`, those of the first keys, by opening and closing the other objects. Returns
-    /// the response that lists the missing keys, if there are any.
+    /// Checks that every object can be opened. `errors` holds the results for the first keys; the
+    /// remaining objects are opened and closed again. Returns a 404 response that lists the missing
+    /// keys, if there are any. Any other error takes precedence and is returned as `Err`.
     async fn check_all_keys(
         &self,
         mut errors: Vec<Option<Rejection>>,
@@ -312,7 +320,8 @@ impl Bundle {
         Ok(object)
     }
 
-    /// Counts a key as a GET, and adds its error to its audit entry. Its bytes count for the bundle.
+    /// Records the key at `position` as a GET in the metrics, and adds any error to its audit
+    /// entry. Its bytes are counted under the bundle request instead.
     fn record(&self, position: usize, error: Option<&Rejection>, duration: Duration) {
         let read = self.reads[position].as_ref().ok();
         let context = read.and_then(|read| read.access.requester().request_context());

@@ -141,8 +141,8 @@ struct JsonDocument {
     keys: Vec<String>,
 }
 
-/// Deserializes at most `KEYS_MAX + 1` keys, which is enough to detect an oversized list. The rest
-/// are dropped, because a parsed key takes more memory than its JSON text.
+/// Keeps at most `KEYS_MAX + 1` keys, which is enough to detect an oversized list. The rest are
+/// dropped to bound memory, because a parsed key takes more memory than its JSON text.
 fn deserialize_bounded_keys<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Vec<String>, D::Error> {

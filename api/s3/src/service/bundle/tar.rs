@@ -34,7 +34,8 @@ impl<'a> MemberNames<'a> {
         Self { safe_keys }
     }
 
-    /// Returns the key itself, unless it is unsafe as a path or names a directory of another key.
+    /// Returns the member name for `key`: the key itself, or its escaped form if it is unsafe as a
+    /// path or is a parent directory of another key.
     pub(super) fn for_key<'key>(&self, key: &'key str) -> Cow<'key, str> {
         if is_safe_path(key) && !self.is_directory(key) {
             key.into()
@@ -63,7 +64,8 @@ fn is_safe_path(key: &str) -> bool {
 }
 
 /// Percent-encodes a key as a file name in `ESCAPED_DIRECTORY`. A name that is too long is split
-/// into directories whose names end with `+`, which no escaped file name does.
+/// into nested directories. Their names end with `+`, so that they cannot collide with an escaped
+/// file name.
 fn escape(key: &str) -> String {
     let mut name = ESCAPED_DIRECTORY.to_owned();
     let mut segment_start = name.len();
@@ -98,7 +100,8 @@ pub(super) fn header(name: &str, size: u64, modified_ms: u64) -> Vec<u8> {
         blocks.extend_from_slice(pax_records.as_bytes());
         blocks.extend_from_slice(padding(records_size));
     }
-    // A truncated name could end in `/..`, so readers without pax support get a placeholder.
+    // If the name does not fit, readers without pax support get a placeholder, because a truncated
+    // name could end in `/..`.
     let ustar_name = if fits_name_field {
         name
     } else {
@@ -130,7 +133,7 @@ fn pax_record(keyword: &str, value: &str) -> String {
 fn ustar_block(name: &str, size: u64, modified_s: u64, type_flag: u8) -> [u8; BLOCK_BYTES] {
     let mut block = [0; BLOCK_BYTES];
     let (size, modified_s) = (size.min(OCTAL_FIELD_MAX), modified_s.min(OCTAL_FIELD_MAX));
-    // Mode, owner, group, size, time, and spaces in place of the checksum.
+    // The ustar fields mode, uid, gid, size and mtime, then spaces in place of the checksum.
     let numeric_fields =
         format!("0000644\x000000000\x000000000\0{size:011o}\0{modified_s:011o}\0        ");
     block[..name.len()].copy_from_slice(name.as_bytes());

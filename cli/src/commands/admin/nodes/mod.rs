@@ -28,12 +28,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub enum NodeCommand {
     /// List the nodes, with their hosts, state and usage.
     List,
-    /// Admit new nodes, and move the minimum number of shards to them. In a cluster run by `tenfour
-    /// up`, this command starts the nodes first.
+    /// Admit new nodes to the cluster, and rebalance onto them, moving as few shards as possible.
+    /// In a cluster run by `tenfour up`, this command starts the nodes first.
     Add {
         /// Ids of registered nodes that are waiting to be admitted, or whose drain should be
-        /// cancelled [default: all waiting nodes; if there are none, `tenfour up` starts a new
-        /// one].
+        /// cancelled [default: all waiting nodes; if there are none and `tenfour up` runs the
+        /// cluster, a newly started node].
         #[arg(value_parser = parse_node_id)]
         nodes: Vec<u32>,
         /// Number of node processes to start in a cluster run by `tenfour up` [default: 1].
@@ -46,20 +46,22 @@ pub enum NodeCommand {
         #[arg(long)]
         wait: bool,
     },
-    /// Move all shards off a node. The node keeps serving its shards until they have moved. `add`
-    /// cancels the drain.
+    /// Move all shards off a node. The node keeps serving its shards until they have moved. To
+    /// cancel a drain, run `tenfour admin node add` with the node's id.
     Drain {
         /// Node id.
         #[arg(value_parser = parse_node_id)]
         node: u32,
-        /// Drain even if objects will survive fewer node losses, or free space will run low.
+        /// Drain even if objects will then tolerate fewer node failures, or free space will run
+        /// low.
         #[arg(long)]
         force: bool,
         /// Wait until the node is empty.
         #[arg(long)]
         wait: bool,
     },
-    /// Replace a node with a new one, copying each byte only once.
+    /// Replace a node with a new one. Shards move directly to the new node, so each is copied only
+    /// once, unlike with `drain` and `add`.
     Replace {
         /// Id of the node to replace.
         #[arg(value_parser = parse_node_id)]
@@ -83,12 +85,12 @@ pub enum NodeCommand {
         /// With --force: proceed even if objects will be lost.
         #[arg(long, requires = "force")]
         accept_loss: bool,
-        /// Wait until no data depends on the node, then remove it.
+        /// Wait until the node's shards have been moved or rebuilt, then remove it.
         #[arg(long)]
         wait: bool,
     },
-    /// Return a node to service after it was marked out. Its disks must be intact. Start the node
-    /// afterwards.
+    /// Return a node to service after it was marked out (given up after a long outage). Its disks
+    /// must be intact. Start the node after running this command.
     Return {
         /// Node id.
         #[arg(value_parser = parse_node_id)]
@@ -287,7 +289,7 @@ async fn wait_until_empty(session: &Session, metadata: &Metadata, node: NodeId) 
     Ok(())
 }
 
-/// Waits until no slots are moving or due to move.
+/// Waits until no placement group slots are moving or due to move.
 async fn wait_until_balanced(session: &Session, metadata: &Metadata) -> Result<()> {
     wait_for_slots(session, metadata, |map| {
         Ok(map.slots_moving() + pending_slots(map))

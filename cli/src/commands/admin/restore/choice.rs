@@ -1,5 +1,6 @@
 //! Lists the metadata backups and selects the one to restore. The newest restorable backup is
-//! selected by default. If the cluster was bootstrapped twice, the operator may have to choose.
+//! selected by default. If the disks hold backups from two bootstraps of the cluster, the operator
+//! may have to choose.
 
 use crate::commands::session::Session;
 use anyhow::{Result, anyhow, bail};
@@ -90,9 +91,9 @@ pub(super) fn print_backups(session: &Session, backups: &[FoundBackup]) {
 /// Selects the newest restorable backup that matches the filter, and returns its chain: the backup
 /// and those that it depends on. Reports through `notify` why any newer backups cannot be used.
 ///
-/// If a cluster is bootstrapped again on disks that hold old backups, its backup numbers restart
-/// at 1. If numbers and timestamps disagree on which backup is the newest, this fails, and the
-/// operator must choose.
+/// If a cluster is bootstrapped again on disks that hold old backups, its backup numbers restart at
+/// 1. Numbers and timestamps may then disagree on which backup is the newest; in that case the
+/// function fails, and the operator must choose.
 pub(super) fn choose_backup(
     backups: &[FoundBackup],
     filter: BackupFilter,
@@ -114,8 +115,9 @@ pub(super) fn choose_backup(
     let highest_numbered_backup = restorable_backups
         .iter()
         .max_by_key(|backup| backup.catalogue.number);
-    // A full backup can have a higher number than an incremental backup that was taken later. Among
-    // backups with the same `series`, the newest is therefore the one with the highest applied log
+    // Numbers do not order backups by time: a full backup can have a higher number than an
+    // incremental backup that was taken later. Within one `series` (backups that may build on each
+    // other; 0 means none), the newest is therefore the one with the highest applied Raft log
     // indexes.
     let log_position = |backup: &Backup| {
         let applied_indexes = backup

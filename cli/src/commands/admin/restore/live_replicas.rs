@@ -1,5 +1,5 @@
 //! Checks for running replicas before a restore replaces them. If the running replicas form a
-//! majority, no metadata is lost and no restore is needed.
+//! majority, the metadata has not been lost and no restore is needed.
 
 use anyhow::{Result, bail};
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +12,7 @@ use tenfour_types::HostPort;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum SourceKind {
     Backup,
-    /// This host's replica.
+    /// The directory of this host's replica (`--from-replica`).
     Replica,
 }
 
@@ -50,7 +50,7 @@ fn check_status(
     {
         bail!("this host's replica is running; stop it first (`systemctl stop tenfour@meta`)");
     }
-    // A replica that knows no voters has an empty directory and is waiting to join.
+    // Ignore replicas that know no voters: they have an empty directory and are waiting to join.
     let is_member = |replica: &ReplicaStatus| {
         replica
             .groups
@@ -100,7 +100,8 @@ fn check_status(
     Ok(members.into_values().collect())
 }
 
-/// Fails if a responding replica has a longer log than `survivor` in any group.
+/// Fails if, in any group, a responding replica has a longer Raft log than `survivor`, the replica
+/// that is being restored from.
 pub(super) fn reject_if_behind(
     survivor: &Survivor,
     responding_replicas: &[ReplicaStatus],

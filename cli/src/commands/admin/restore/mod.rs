@@ -39,9 +39,9 @@ pub struct RestoreArguments {
     /// Directory of a stopped cluster created by `tenfour up` [default: ./tenfour-data].
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
-    /// For a multi-machine cluster: the configuration file for all hosts, or that of this host's
-    /// metadata replica. The replica is restored while the nodes are running [default: the one in
-    /// /etc/tenfour].
+    /// For a multi-host cluster: the cluster.toml that all hosts share, or the configuration file
+    /// of this host's metadata replica. The nodes keep running during the restore [default: the
+    /// file in /etc/tenfour].
     #[arg(long, value_name = "FILE", conflicts_with = "data")]
     config: Option<PathBuf>,
     /// This machine's host name in a shared cluster.toml [default: the machine's own host name].
@@ -56,8 +56,9 @@ pub struct RestoreArguments {
         requires = "config"
     )]
     nodes: Vec<String>,
-    /// With --config: read these disk directories instead of contacting running nodes. The
-    /// directories must be accessible from this machine, and may lack at most 4 shards of a stripe.
+    /// With --config: read these disk directories instead of contacting running nodes. They must be
+    /// accessible from this machine. Disks may be left out, as long as no stripe is missing more
+    /// than 4 shards.
     #[arg(
         id = "targets",
         long = "targets",
@@ -89,7 +90,8 @@ pub struct RestoreArguments {
     /// With --from-replica: confirm that changes which this replica had not received will be lost.
     #[arg(long, requires = "from_replica")]
     yes: bool,
-    /// Move any remaining metadata aside, and restore anyway.
+    /// Restore even if a replica's directory still holds metadata. The existing files are moved
+    /// aside, not deleted.
     #[arg(long)]
     replace: bool,
     /// Only list the available backups.
@@ -111,7 +113,8 @@ struct RestoreJob {
     section: ClusterSection,
     /// Replicas that this command builds.
     replicas: BTreeMap<u64, ReplicaLocation>,
-    /// Replicas that will join the restored replicas later.
+    /// Replicas that this command does not build. They start empty and join the restored Raft
+    /// groups later.
     joining_replicas: BTreeMap<u64, HostPort>,
     disk_source: DiskSource,
     /// File that lists the stripes for which the restored metadata does not match the shards on the
@@ -142,8 +145,8 @@ pub async fn run(session: &Session, arguments: RestoreArguments) -> Result<()> {
 impl RestoreJob {
     /// Performs the restore. Blocks, so it must not be called from an async task.
     fn run(&self, arguments: &RestoreArguments) -> Result<()> {
-        // With `--from-replica`, do not resume an interrupted restore that used a backup, because
-        // the backup's state is older than the replica's.
+        // With `--from-replica`, resume an interrupted restore only if it also used a replica. A
+        // backup is older than the replica's state.
         let may_resume = |interrupted_restore: &StagedRestore| {
             arguments.from_replica.is_none() || interrupted_restore.is_from_replica()
         };
@@ -222,8 +225,8 @@ impl RestoreJob {
     /// the cluster has run since then, and those replicas are stale.
     fn is_superseded(&self, interrupted_restore: &StagedRestore) -> Result<bool> {
         let completed_ms = interrupted_restore.completed_at_ms()?;
-        // If the disks cannot be read, assume that there is no newer backup, so that the
-        // interrupted restore is finished.
+        // If the disks cannot be read, assume that there is no newer backup, so that the caller
+        // resumes the interrupted restore.
         let Ok(Some(disks)) = self.open_disks() else {
             return Ok(false);
         };
@@ -293,9 +296,10 @@ impl RestoreJob {
         Ok(())
     }
 
-    /// Returns the replicas that must rejoin the surviving replica. They are taken from the
-    /// survivor's Raft membership, since the configuration file may be out of date. Fails if
-    /// running replicas form a majority with the survivor, or are ahead of it.
+    /// Returns the replicas that must rejoin after the restore. The list comes from the survivor's
+    /// Raft membership, since the configuration file may be out of date. Fails if the running
+    /// replicas and the survivor together form a majority, or if a running replica is ahead of the
+    /// survivor.
     fn replicas_to_rejoin(&self, survivor: &Survivor) -> Result<BTreeMap<u64, HostPort>> {
         if self.local_cluster_lock.is_some() {
             return Ok(BTreeMap::new());
@@ -319,8 +323,9 @@ impl RestoreJob {
         Ok(other_members)
     }
 
-    /// Builds the replicas. Also returns the comparison with the disks, and the path of the file
-    /// that lists the mismatches.
+    /// Builds the replicas' stores in staging directories, for `install_replicas` to move into
+    /// place. Also returns the result of comparing the restored metadata with the disks, and the
+    /// path of the mismatch log.
     fn build_replicas(
         &self,
         restore_source: RestoreSource<'_>,
@@ -405,8 +410,9 @@ impl RestoreJob {
         }
     }
 
-    /// Moves the completed replicas into place. Existing data is moved aside only at this point.
-    /// Unless `replace` is set, fails if that data is anything but an uninitialized store.
+    /// Moves the staged replicas into their data directories, after moving any existing contents
+    /// aside. No earlier step touches existing data. Unless `replace` is set, fails if a directory
+    /// holds anything but an uninitialized store.
     fn install_replicas(&self, staged_restore: StagedRestore, replace: bool) -> Result<()> {
         for dir in staged_restore.occupied_dirs()? {
             if !replace {

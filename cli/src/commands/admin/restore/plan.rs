@@ -98,7 +98,8 @@ pub(super) async fn for_multi_host_cluster(
         .cloned()
         .unwrap_or_else(|| meta_config.listen.clone());
     let (disk_source, topology) = find_disks(arguments, config_path, &meta_config.cluster).await?;
-    // Probe both current and configured addresses for replicas that are still running.
+    // The check for running replicas below uses the current addresses. Add those from the
+    // configuration file, so that it probes them too.
     meta_config
         .cluster
         .metadata
@@ -110,8 +111,8 @@ pub(super) async fn for_multi_host_cluster(
             config_path.display()
         );
     }
-    // Nodes report no replica addresses until the membership first changes. Until then, the
-    // addresses in the configuration file are correct.
+    // The topology stored on the nodes lists no replicas until the Raft membership first changes.
+    // Until then, the addresses in the configuration file are correct.
     let peers = topology
         .map(current_replicas)
         .filter(|replicas| !replicas.is_empty())
@@ -196,8 +197,8 @@ pub(super) async fn for_multi_host_cluster(
 }
 
 /// Returns the disks to read, and the newest topology (node and replica addresses) stored on them.
-/// The configuration file provides only the seed nodes, since hosts may have joined or been
-/// replaced after it was written.
+/// The nodes in the configuration file serve only as seeds for discovery, since hosts may have
+/// joined or been replaced after the file was written.
 async fn find_disks(
     arguments: &RestoreArguments,
     config_path: &Path,
@@ -266,9 +267,9 @@ fn check_file_owner(path: &Path) -> Result<()> {
         return Ok(());
     };
     let (owner_uid, current_uid) = (file_metadata.uid(), geteuid().as_raw());
-    // If `path` does not exist yet, accept any non-root user: one who can create it is probably the
-    // service's user. Root can write anywhere, so accept root only if it owns the nearest existing
-    // ancestor.
+    // If `path` does not exist yet, accept any non-root user: a user with permission to create it
+    // is probably the service's user. That does not hold for root, who can write anywhere, so
+    // accept root only if it owns the nearest existing ancestor.
     if owner_uid != current_uid && (existing_ancestor == path || current_uid == 0) {
         bail!(
             "{} is owned by user {owner_uid}; run the restore as that user, not as user {current_uid}, \
@@ -305,8 +306,8 @@ fn seed_nodes(arguments: &RestoreArguments, config_path: &Path) -> Result<Vec<No
         .filter(|host| host.roles().any(|role| role == "node"))
     {
         let node_config: NodeFile = shared_config.process_config(host, "node")?.try_into()?;
-        // Only the host itself knows which interfaces `auto` selects, so use the host's configured
-        // address instead.
+        // A listen address of `auto:PORT` can be resolved only on the node's own host, so use the
+        // host's configured address with that port.
         let listen_addresses = node_config.listen.iter().map(|address| {
             match address.strip_prefix("auto:").map(str::parse) {
                 Some(Ok(port)) => host.endpoint(port),

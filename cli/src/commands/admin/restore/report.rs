@@ -57,8 +57,8 @@ impl MismatchLog {
     }
 }
 
-/// Prints how the disks differ from the restored state. `state_name` describes that state, such as
-/// `the backup`.
+/// Prints how the shards on the disks differ from the restored metadata. `state_name` names the
+/// source of that metadata in the output, such as `the backup`.
 pub(super) fn print_comparison(
     session: &Session,
     comparison: &ComparisonTotals,
@@ -99,7 +99,7 @@ pub(super) fn print_comparison(
     }
 }
 
-/// Prints whether the encryption keys were restored and can be unwrapped.
+/// Prints whether the encryption keys were restored, and whether `master_keys` can unwrap them.
 pub(super) fn print_key_status(
     session: &Session,
     comparison: &ComparisonTotals,

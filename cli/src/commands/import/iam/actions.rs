@@ -1,14 +1,16 @@
 //! Maps MinIO's policy actions to those that govern the same requests in tenfour.
 //!
-//! tenfour uses Amazon's actions. MinIO has the same names, but checks some of them for other
-//! requests: its `s3:GetObject`, for example, also covers old versions.
+//! tenfour follows AWS in which action each request requires. MinIO uses the same action names, but
+//! applies some of them to additional requests: its `s3:GetObject`, for example, also covers old
+//! versions.
 
 use std::collections::BTreeSet;
 
 pub(super) const ALL_S3: &str = "s3:*";
 
-/// What an `Allow` of `s3:*` becomes. tenfour's `s3:*` would also allow changes that MinIO lacks,
-/// such as public ACLs. The wildcards keep policies with many statements within their size limit.
+/// The actions that replace `s3:*` in an `Allow` statement. In tenfour, `s3:*` would also allow
+/// operations that MinIO does not have, such as setting public ACLs. The list uses wildcards so
+/// that policies with many statements stay within the size limit.
 pub(super) const ALL_MINIO_ACTIONS: [&str; 22] = [
     "s3:AbortMultipartUpload",
     "s3:BypassGovernanceRetention",
@@ -63,7 +65,7 @@ const OBJECT_ACTIONS: &[&str] = &[
     "s3:RestoreObject",
 ];
 
-/// MinIO's actions on buckets, except its extensions of S3.
+/// MinIO's actions on buckets, excluding those that MinIO adds to the S3 API.
 const BUCKET_ACTIONS: &[&str] = &[
     "s3:CreateBucket",
     "s3:DeleteBucket",
@@ -145,7 +147,8 @@ pub(super) fn matching<'a>(patterns: impl IntoIterator<Item = &'a String>) -> Ac
     let mut actions = Actions::new();
     for pattern in patterns {
         actions.extend(all_minio_actions().filter(|action| matches(pattern, action)));
-        // In MinIO, `s3:GetObjectVersion` implies `s3:GetObject`, but only without wildcards.
+        // In MinIO, `s3:GetObjectVersion` implies `s3:GetObject`, but only if the policy names it
+        // literally, not through a wildcard.
         if pattern == "s3:GetObjectVersion" {
             actions.insert("s3:GetObject");
         }

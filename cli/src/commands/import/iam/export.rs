@@ -13,7 +13,7 @@ use std::path::Path;
 use tenfour_ops::dates::parse_iso_date;
 use tenfour_report::units::ByteSize;
 
-/// Limit on the size of the archive, and on that of its contents.
+/// Maximum size of the archive, and maximum total size of its unpacked files.
 const EXPORT_BYTES_MAX: u64 = 256 << 20;
 const ASSETS_DIR: &str = "iam-assets";
 
@@ -60,7 +60,7 @@ pub(super) struct ServiceAccount {
     /// Groups that apply in addition to the parent's.
     pub groups: Option<BTreeSet<String>>,
     pub claims: Option<BTreeMap<String, Value>>,
-    /// Limits the parent's rights.
+    /// A policy that restricts the rights that the account inherits from its parent.
     pub session_policy: Option<Value>,
     pub expiration: Option<String>,
 }
@@ -100,7 +100,8 @@ impl ServiceAccount {
             ensure!(!is_limited, "its policy is missing from the export");
             return Ok(None);
         };
-        // MinIO stores a policy without version and statements when an account's policy is removed.
+        // When an account's policy is removed, MinIO stores a policy with an empty version and no
+        // statements.
         let is_blank = policy["Version"] == ""
             && (policy["Statement"].is_null() || policy["Statement"] == json!([]));
         Ok((!is_blank).then_some(policy))
@@ -120,7 +121,8 @@ impl ServiceAccount {
 }
 
 impl Export {
-    /// Reads an archive, a directory that it was unpacked into, or standard input for `-`.
+    /// Reads the export from `path`: a ZIP archive, a directory that the archive was unpacked into,
+    /// or `-` for an archive on standard input.
     pub fn read(path: &Path) -> Result<Self> {
         let mut budget_bytes = EXPORT_BYTES_MAX;
         let files = if path == Path::new("-") {
@@ -133,7 +135,8 @@ impl Export {
         Self::parse(files)
     }
 
-    /// Fails if any file that can restrict users is missing, since users could then gain rights.
+    /// Fails if a required file is missing. Each of them can restrict users, who would gain rights
+    /// if the import went on without it.
     fn parse(mut files: Files) -> Result<Self> {
         let mut export = Self {
             users: take_file(&mut files, "users.json")?,
@@ -166,7 +169,8 @@ fn take_file<T: DeserializeOwned>(files: &mut Files, name: &str) -> Result<BTree
     Ok(entries.unwrap_or_default())
 }
 
-/// Reads to the end, and subtracts the size from the budget.
+/// Reads `reader` to the end and subtracts the bytes read from `budget_bytes`. Fails if they exceed
+/// the budget.
 fn read_with_budget(reader: impl Read, budget_bytes: &mut u64) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let size = reader.take(*budget_bytes + 1).read_to_end(&mut bytes)?;
@@ -176,7 +180,8 @@ fn read_with_budget(reader: impl Read, budget_bytes: &mut u64) -> Result<Vec<u8>
     Ok(bytes)
 }
 
-/// Excludes the `._NAME` files that macOS adds to archives.
+/// Returns whether the file is one of the export's JSON files. Excludes the `._NAME` files that
+/// macOS adds to archives.
 fn is_asset(file_name: &str) -> bool {
     file_name.ends_with(".json") && !file_name.starts_with('.')
 }
@@ -237,8 +242,8 @@ mod tests {
 
     const USERS: &str = r#"{"alice": {"secretKey": "secret12", "status": "disabled"}}"#;
 
-    /// Builds an archive of `files`. Adds each required file except `users.json`, empty, under
-    /// `prefix`.
+    /// Builds an archive that contains `files`, plus an empty version of each required file except
+    /// `users.json`. The paths of the empty files start with `prefix`.
     fn build_archive(prefix: &str, files: &[(&str, &str)]) -> Vec<u8> {
         let empty_paths = [
             "policies",

@@ -1,5 +1,5 @@
-//! `tenfour import iam`: creates MinIO's users, groups, policies and service accounts here, so that
-//! applications keep their access keys and gain no rights.
+//! `tenfour import iam`: recreates MinIO's users, groups, policies and service accounts in this
+//! cluster. Applications keep their access keys, and get no rights that they did not have in MinIO.
 
 mod actions;
 mod export;
@@ -23,7 +23,8 @@ use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection};
 
 /// A new batch is started once the current batch's documents reach this size.
 const BATCH_BYTES: usize = 128 << 10;
-/// Maximum number of attempts when other changes to users or policies interfere.
+/// Maximum number of attempts when the import conflicts with concurrent changes to users or
+/// policies.
 const ATTEMPTS_MAX: usize = 10;
 
 /// Options of `tenfour import iam`.
@@ -42,7 +43,8 @@ pub struct IamArguments {
     root_user: Option<String>,
 }
 
-/// Fails after the report if any entry of the export is skipped.
+/// Runs the import and prints a report. Fails, after printing it, if any entry of the export was
+/// skipped.
 pub async fn run(session: &Session, arguments: IamArguments) -> Result<()> {
     let export = Export::read(&arguments.file)
         .with_context(|| format!("failed to read the export {}", arguments.file.display()))?;
@@ -75,7 +77,8 @@ pub async fn run(session: &Session, arguments: IamArguments) -> Result<()> {
     bail!("too many concurrent changes to users, groups or policies: run the import again")
 }
 
-/// Merges consecutive steps into batches. Each batch keeps only the last version of a document.
+/// Merges consecutive steps into batches. If several steps of a batch write the same document, only
+/// the last write is kept.
 fn merge_into_batches(steps: Vec<IdentityChange>) -> Vec<IdentityChange> {
     let mut batches = Vec::new();
     let mut steps = steps.into_iter().peekable();
@@ -103,8 +106,9 @@ fn merge_into_batches(steps: Vec<IdentityChange>) -> Vec<IdentityChange> {
     batches
 }
 
-/// Commits the steps, which were planned at `revision`. Returns false if a concurrent change
-/// interrupts the import; batches that were already committed remain.
+/// Commits the steps in batches. `revision` is the revision of the cluster's identities from which
+/// they were planned. Returns false if a concurrent change interrupts the import; batches that were
+/// already committed remain.
 async fn commit(
     session: &Session,
     metadata: &Metadata,

@@ -1,11 +1,13 @@
-//! Works out which IAM entities and access keys an export needs, and which of them are missing.
+//! Determines which IAM entities and access keys correspond to a MinIO export, and which of them
+//! this cluster does not have yet.
 //!
 //! MinIO's users become IAM users, which own no buckets and have only the rights that their
-//! policies allow. Nothing that exists is changed, except that a user can gain access keys. If an
-//! entity is skipped, so are its dependents, because the skipped entity may hold a `Deny`.
+//! policies allow. Existing entities are never changed, except that a user can gain access keys. If
+//! an entity is skipped, so is everything that depends on it: the skipped entity may hold a `Deny`,
+//! without which its dependents would gain rights.
 //!
-//! The documents are built without the IAM API, because MinIO users may exceed that API's quotas on
-//! keys, groups and policies.
+//! The IAM documents are built directly, not through the IAM API, because MinIO users may exceed
+//! that API's quotas on keys, groups and policies.
 
 use super::export::{Export, Mapping, ServiceAccount, Status};
 use super::policy::{self, Translation};
@@ -69,8 +71,9 @@ pub(super) struct Item {
 #[derive(Default)]
 pub(super) struct Plan {
     pub items: Vec<Item>,
-    /// Each step depends only on earlier ones, and must be committed atomically: an access key that
-    /// is in no user's document would count as a user that may own buckets.
+    /// The changes to commit, in order. Each step depends only on earlier ones. Each must be
+    /// committed atomically, because an access key that no IAM user's document lists is treated as
+    /// a user of its own, who may own buckets.
     pub steps: Vec<IdentityChange>,
 }
 
@@ -104,11 +107,12 @@ struct Planner<'a> {
     step: IdentityChange,
     /// Document keys that earlier items have reserved.
     claimed_documents: BTreeSet<String>,
-    /// ARNs of the imported policies, by MinIO policy name and source of the user name.
+    /// ARNs of the imported policies, by MinIO policy name and `UserNameSource`. A policy that
+    /// refers to the user name may be imported once for each source.
     policy_arns: BTreeMap<(&'a str, UserNameSource), String>,
-    /// The IAM names of the groups that are not skipped.
+    /// Lowercase IAM names of the groups that were not skipped, by MinIO name.
     group_names: BTreeMap<&'a str, String>,
-    /// The groups of each user.
+    /// The MinIO groups of each MinIO user.
     memberships: BTreeMap<&'a str, BTreeSet<&'a str>>,
 }
 
@@ -205,7 +209,9 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Records an item with the changes that `add` makes. If `add` fails, the item is skipped.
+    /// Runs `add`, which plans the changes for one entry of the export, and appends those changes
+    /// and their outcome to the plan. If `add` fails, its changes are discarded and the entry is
+    /// reported as skipped.
     fn record_item<T>(
         &mut self,
         kind: Kind,
@@ -293,7 +299,8 @@ impl<'a> Planner<'a> {
         Ok(rights)
     }
 
-    /// Returns the user's document as it is after the import.
+    /// Adds an IAM user and its access key for the MinIO user `name`. Returns the user's document
+    /// as it will be after the import.
     fn add_user(&mut self, name: &'a str, notes: &mut Vec<String>) -> Result<User> {
         let minio_user = &self.export.users[name];
         let iam_name = self.reserve_iam_name::<User>(name, notes);
@@ -304,9 +311,9 @@ impl<'a> Planner<'a> {
         Ok(user)
     }
 
-    /// An account with all of its parent's rights becomes another access key of the parent. Any
-    /// other account becomes an IAM user with the parent's policies, since access keys have no
-    /// policies.
+    /// Adds a service account. If it has exactly its parent's rights, it becomes another access key
+    /// of the parent. Otherwise it becomes a separate IAM user with the parent's policies, since an
+    /// access key cannot have policies of its own.
     fn add_service_account(
         &mut self,
         access_key: &str,
@@ -431,9 +438,9 @@ impl<'a> Planner<'a> {
         Ok(user)
     }
 
-    /// If a policy uses the user's name, adds a copy that takes the name from [`USER_NAME_TAG`].
-    /// The copy is recorded as a separate item, so call this before the current item makes any
-    /// changes.
+    /// If the policy `name` refers to the requester's user name, adds a copy of the policy that
+    /// reads the user name from the [`USER_NAME_TAG`] tag. The copy is planned as a separate entry,
+    /// which takes over `self.step`, so call this before the current entry makes any changes.
     fn add_tag_variant(&mut self, name: &'a str) {
         let Some(policy) = self.export.policies.get(name) else {
             return;
@@ -464,8 +471,8 @@ impl<'a> Planner<'a> {
     }
 
     /// Returns the existing IAM user of the same name, or `user` if there is none. Fails if the
-    /// existing user has different rights or lacks this access key. A user without the key is
-    /// either unrelated, or had the key revoked.
+    /// existing user has different rights or lacks `access_key`. In the latter case, it is either
+    /// an unrelated user, or its key was revoked after an earlier import.
     fn existing_or_new(&self, user: User, access_key: &str) -> Result<User> {
         let Ok(existing) = self.directory.user(user.name()).cloned() else {
             self.check_absent(&user)?;
@@ -554,8 +561,8 @@ impl<'a> Planner<'a> {
         Ok(policy.arn())
     }
 
-    /// Fails if a document of this name exists, even an unparsable one or a policy with another
-    /// path.
+    /// Fails if a document with this name exists. Unlike a directory lookup, this also finds a
+    /// document that cannot be parsed, and a policy with a different IAM path.
     fn check_absent<D: Document>(&self, document: &D) -> Result<()> {
         let key = document_key::<D>(document.name());
         match self.config.identities.documents.contains_key(&key) {
@@ -596,8 +603,9 @@ impl<'a> Planner<'a> {
     }
 
     /// Reserves and returns an IAM name for a MinIO name. Generates a different name if `name` is
-    /// invalid in IAM, ends like a generated policy's name, or is already reserved. Names can
-    /// collide because IAM ignores case and MinIO does not.
+    /// invalid in IAM, has a suffix that is used for generated policies (`+boundary` or
+    /// `+minio-user`), or is already taken. Names can collide because IAM ignores case and MinIO
+    /// does not.
     fn reserve_iam_name<D: Document>(&mut self, name: &str, notes: &mut Vec<String>) -> String {
         let lowercase_name = name.to_ascii_lowercase();
         let is_reserved = lowercase_name

@@ -1,7 +1,7 @@
 //! Translates a MinIO policy into one that allows the same requests in tenfour.
 //!
-//! Where that is impossible, the result allows less: an `Allow` is narrowed or left out, a `Deny`
-//! is widened, and a note says so.
+//! Where that is impossible, the result allows less: an `Allow` is narrowed or left out, and a
+//! `Deny` is widened. Each such change is reported in the translation's notes.
 
 use super::actions::{self, ALL_MINIO_ACTIONS, ALL_S3, Actions};
 use anyhow::{Context, Result, bail, ensure};
@@ -12,13 +12,13 @@ use tenfour_access::Policy;
 use tenfour_access::condition_keys::{KeyAvailability, availability};
 
 const S3_ARN_PREFIX: &str = "arn:aws:s3:::";
-/// The condition keys whose value in MinIO is the name of the user, or of a service account's
-/// parent.
+/// The condition keys that, in MinIO, hold the requester's user name. For a service account, they
+/// hold its parent's name.
 const USER_NAME_KEYS: [&str; 2] = ["aws:username", "aws:userid"];
 
 pub(super) struct Translation {
     pub text: String,
-    /// What differs from the original.
+    /// Descriptions of how the translated policy differs from the original.
     pub notes: Vec<String>,
 }
 
@@ -60,8 +60,8 @@ impl<T> OneOrMany<T> {
     }
 }
 
-/// An element such as `Action` or `NotAction`. It is sorted, because MinIO exports lists in random
-/// order, and a repeated import must produce the same text.
+/// A statement element such as `Action` or `NotAction`. The patterns are sorted, because MinIO
+/// exports lists in random order, and a repeated import must produce the same policy text.
 struct Element {
     patterns: BTreeSet<String>,
     is_negated: bool,
@@ -91,7 +91,9 @@ impl Element {
         }
     }
 
-    /// Sets the element `name`, or its negation. Returns false if the element matches nothing.
+    /// Writes the element into `statement` under `name`, or under `Not<name>` if it is negated. An
+    /// empty negated element is written as a wildcard. Returns false, and writes nothing, if the
+    /// element matches nothing.
     fn write(&self, statement: &mut Value, name: &str) -> bool {
         match (self.is_negated, self.patterns.is_empty()) {
             (false, true) => return false,
@@ -208,8 +210,9 @@ impl Translator<'_> {
             .patterns
             .iter()
             .all(|arn| is_unambiguous(arn));
-        // `combined_resources` may match more than the original, which is safe if that reduces
-        // access.
+        // Unless it is exact, `combined_resources` matches more than the original. That is safe
+        // where matching more reduces access: in a `Deny` with `Resource`, or an `Allow` with
+        // `NotResource`.
         let is_widening_safe = (self.effect == Effect::Deny) != object_resources.is_negated;
         if is_exact || is_widening_safe {
             add_statement(&actions, &combined_resources, &conditions);
@@ -235,8 +238,9 @@ impl Translator<'_> {
                 &conditions,
             );
         }
-        // In MinIO, `s3:PutObject` also allows tags on the upload. Allow tagging only for requests
-        // with the key `s3:ObjectCreationOperation`, which only uploads have.
+        // In MinIO, `s3:PutObject` also allows setting tags during the upload. Allow
+        // `s3:PutObjectTagging` only for requests with the condition key
+        // `s3:ObjectCreationOperation`, which only uploads have.
         let has_action = |action: &str| actions.patterns.contains(action);
         if self.effect == Effect::Allow
             && has_action("s3:PutObject")
@@ -280,7 +284,8 @@ impl Translator<'_> {
             (Effect::Allow, _) => {
                 Element::from_patterns(actions::to_allow(&covered_actions), false)
             }
-            // A `Deny` keeps its form, so that it also covers the actions that MinIO lacks.
+            // A `Deny` keeps its `NotAction` or its wildcards instead of being expanded into a
+            // list, so that it also covers the actions that MinIO lacks.
             (Effect::Deny, true) => Element::from_patterns(
                 &actions::to_allow(&listed_actions) - &actions::to_deny(&covered_actions),
                 true,
@@ -323,7 +328,7 @@ impl Translator<'_> {
         }
     }
 
-    /// Returns `None` if the statement is left out.
+    /// Translates the resource ARNs. Returns `None` if the whole statement must be left out.
     fn translate_resources(&mut self, original: &Element) -> Option<Element> {
         let mut resources = Element::from_patterns([""; 0], original.is_negated);
         for arn in &original.patterns {
@@ -360,7 +365,7 @@ impl Translator<'_> {
         Some(resources)
     }
 
-    /// Returns `None` if the statement is left out.
+    /// Translates the conditions. Returns `None` if the whole statement must be left out.
     fn translate_conditions(&mut self, original: Option<&Conditions>) -> Option<Conditions> {
         let mut conditions = Conditions::new();
         for (operator, tests) in original.into_iter().flatten() {
@@ -368,7 +373,9 @@ impl Translator<'_> {
                 let translated =
                     self.translate_condition(operator, key, values)
                         .filter(|(key, _)| {
-                            // Both of `USER_NAME_KEYS` become the same key.
+                            // Both `USER_NAME_KEYS` translate to the same key. If an operator uses
+                            // both, treat the second as untranslatable instead of overwriting the
+                            // first.
                             conditions
                                 .get(operator)
                                 .is_none_or(|tests| !tests.contains_key(key))
@@ -404,7 +411,7 @@ impl Translator<'_> {
             availability(key),
             Some(KeyAvailability::General | KeyAvailability::Actions(_))
         );
-        // `aws:principaltype` has other values here for service accounts.
+        // For service accounts, `aws:principaltype` has different values in tenfour than in MinIO.
         let has_same_meaning = (key.starts_with("aws:") || key.starts_with("s3:"))
             && lowercase_key != "aws:principaltype";
         let key = match USER_NAME_KEYS.contains(&lowercase_key.as_str()) {
@@ -444,7 +451,8 @@ fn is_valid_statement(resource: &str, condition: &Value) -> bool {
     Policy::parse_identity(&document(&[statement])).is_ok()
 }
 
-/// Splits an ARN at the slash after the bucket's name. A variable may contain slashes, too.
+/// Splits an ARN at the slash after the bucket name. Slashes inside a `${...}` variable are
+/// skipped.
 fn split_bucket(arn: &str) -> (&str, Option<&str>) {
     let mut is_in_variable = false;
     for (index, character) in arn.char_indices() {
@@ -457,8 +465,9 @@ fn split_bucket(arn: &str) -> (&str, Option<&str>) {
     (arn, None)
 }
 
-/// Returns a pattern for the buckets that `arn` matches in MinIO. There, the resource of a bucket
-/// is `NAME/`: `photos/*` includes the bucket `photos`, and `*-logs` matches no bucket.
+/// Returns a pattern for the buckets that `arn` matches in MinIO, or `None` if it matches no
+/// bucket. MinIO matches a bucket as `NAME/`, so `photos/*` includes the bucket `photos`, and
+/// `*-logs` matches no bucket.
 fn bucket_pattern(arn: &str) -> Option<&str> {
     match split_bucket(arn) {
         (bucket, Some(key)) => key.bytes().all(|byte| byte == b'*').then_some(bucket),
@@ -509,7 +518,7 @@ mod tests {
         translate(&json!({ "Statement": statements }), "aws:username").unwrap()
     }
 
-    /// Whether the policy allows the user `alice` the action.
+    /// Whether the translated policy allows the user `alice` to perform `action` on `resource`.
     fn allows(translation: &Translation, action: &str, resource: &str) -> bool {
         let policy = NamedPolicy {
             name: String::new(),
@@ -618,7 +627,8 @@ mod tests {
             statement("Deny", "s3:Put*", "data/*"),
             negated(statement("Deny", "s3:GetObject", "data/*"), "Action"),
         ] {
-            // Another policy of the user may allow everything.
+            // Add an `Allow` for everything, as another policy of the same user might, to check
+            // that the `Deny` overrides it.
             let mut policy = translate_statements(&[deny]);
             let translated: Value = serde_json::from_str(&policy.text).unwrap();
             let mut statements = translated["Statement"].as_array().unwrap().clone();

@@ -1,5 +1,5 @@
-//! Tests of the plan for an export. `cli/tests/cli/import_iam.rs` compares the resulting rights with
-//! those in a real MinIO.
+//! Tests of import planning. `cli/tests/cli/import_iam.rs` compares the resulting rights with those
+//! in a real MinIO.
 
 use super::*;
 use serde_json::Value;
@@ -23,7 +23,8 @@ fn service_account(parent: &str) -> Value {
     json!({ "parent": parent, "secretKey": "secret12", "status": "on", "expiration": "1970-01-01T00:00:00Z" })
 }
 
-/// `alice` may read through her group, and has the service account `job`.
+/// Returns an export in which the user `alice` has read access through her group, and owns the
+/// service account `job`.
 fn sample_export() -> Value {
     json!({
         "policies": { "read": policy("s3:GetObject") },
@@ -34,7 +35,7 @@ fn sample_export() -> Value {
     })
 }
 
-/// Applies the plan for `export` to `config`.
+/// Plans the import of `export`, applies it to `config`, and returns the result for each entry.
 fn import(export: &Value, config: &mut Config) -> Vec<Item> {
     let export = serde_json::from_value(export.clone()).unwrap();
     let Plan { items, steps } = plan::plan(&export, None, config, NOW_S);

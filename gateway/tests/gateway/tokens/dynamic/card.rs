@@ -21,7 +21,8 @@ use tenfour_api_rdma::token::TokenConfig;
 use tenfour_rdma::Tunables;
 use tenfour_s3::HttpConfig;
 
-/// The default access key of cuObject's dynamically connected (DC) targets.
+/// The access key that cuObject's dynamically connected (DC) targets use by default. It is an RDMA
+/// key, unrelated to S3 access keys.
 const DEFAULT_DC_KEY: &str = "0xffeeddcc";
 const GATEWAY_POOL_BYTES: usize = 32 << 20;
 
@@ -51,7 +52,7 @@ async fn start_server(token_config: TokenConfig) -> ModelServer {
     .await
 }
 
-/// Waits until all client sessions and their memory are released.
+/// Waits until the gateway has released all RDMA sessions and their buffers.
 async fn wait_until_idle(server: &ModelServer) {
     for _ in 0..3000 {
         if server.tokens.session_count() == 0 && server.tokens.used_bytes() == 0 {
@@ -98,8 +99,9 @@ impl Client {
         Self::start(bytes, DEFAULT_DC_KEY)
     }
 
-    /// Sends a command to the client process. Returns how many DC initiators the mock NIC has
-    /// created so far, and how many it has reset.
+    /// Sends a command to the client process (see `client.c`). Returns the number of DC initiators
+    /// created and the number of initiator resets so far, across all processes that use the mock
+    /// NIC.
     fn send_command(&mut self, command: &str) -> (u32, u32) {
         writeln!(self.process.stdin.as_ref().unwrap(), "{command}").unwrap();
         let mut line = String::new();
@@ -147,7 +149,8 @@ fn assert_served_over_rdma(response: &TestResponse, expected_reply: &str, expect
     assert!(response.body.as_ref().unwrap().is_empty());
 }
 
-/// Asserts that the descriptor is declined in a way that makes clients fall back to HTTP.
+/// Asserts that the gateway declines `token` and reports `reason`: a PUT fails with 501 and
+/// suggests HTTP, and a GET is served over HTTP.
 async fn assert_declined(server: &ModelServer, token: &str, reason: &str) {
     let put_response = put_request("/photos/new", token).send(server.address).await;
     assert_eq!(
@@ -223,7 +226,8 @@ async fn round_trip_objects(server: &ModelServer, sizes: &[usize]) {
     wait_until_idle(server).await;
 }
 
-/// Direct reads, with a real cluster whose nodes write to the client's DC target.
+/// Tests of direct reads, in which the storage nodes of a real cluster write to the client's DC
+/// target.
 mod direct {
     use super::*;
     use crate::support::front::bind_http;
@@ -352,8 +356,8 @@ mod ethernet {
         assert_eq!(counters.puts.load(Ordering::Relaxed), 5);
         assert_eq!(counters.gets.load(Ordering::Relaxed), 5);
         let client = Client::with_memory(b"hello world");
-        // Test a range GET, a part upload, and the older descriptor format that names a subrange of
-        // a larger registration.
+        // Test a range GET, a part upload, and the older descriptor format, which appends an
+        // address and a length to select part of the registered memory.
         assert_served_over_rdma(
             &send_ok(put_request("/photos/k", &client.token), &server).await,
             "200",
@@ -483,9 +487,9 @@ mod ethernet {
             .0,
             500
         );
-        // Each of the 8 failures resets a DC initiator. The gateway may also create up to 2 new
-        // initiators, because one that has just finished may not be back in the pool when the next
-        // request arrives.
+        // Each of the 8 failed transfers resets a DC initiator. The gateway may also create up to 2
+        // new initiators, because the previous request's initiator may not be back in the pool when
+        // the next request arrives.
         let counts_after = client.send_command("count");
         assert!(
             counts_after.1 - counts_before.1 == 8 && counts_after.0 - counts_before.0 <= 2,
@@ -574,8 +578,8 @@ mod ethernet {
             (500, "RDMATransferFailed".into(), None)
         );
         assert!(read_over_http(&server, "/photos/k").await.unwrap() == pattern(2, 1 << 20));
-        // When a client closes its HTTP connection, the gateway stops the transfer and frees its
-        // memory.
+        // When a client closes its HTTP connection, the gateway stops the transfer and frees the
+        // transfer's buffers.
         wait_until_idle(&server).await;
         let mut abandoned_stream = TcpStream::connect(address).unwrap();
         abandoned_stream
@@ -635,7 +639,8 @@ mod ethernet {
     async fn dc_targets_in_other_networks_are_declined() {
         let server = start_server(TokenConfig::default()).await;
         let client = Client::with_memory(b"hello");
-        // A DC target on InfiniBand, while the gateway's NIC is on Ethernet.
+        // This descriptor addresses its DC target by LID, as on InfiniBand, but the gateway's NIC
+        // is on Ethernet.
         let lid_token = client.token_with_field(3, "0005").replace(":1:", ":0:");
         assert_declined(&server, &lid_token, "Ethernet").await;
         assert_declined(
@@ -644,14 +649,14 @@ mod ethernet {
             "Ethernet",
         )
         .await;
-        // An unreachable address.
+        // The descriptor's GID holds an IP address that the gateway cannot reach.
         assert_declined(
             &server,
             &client.token_with_field(6, "00000000000000000000ffffc0000201"),
             "cannot reach",
         )
         .await;
-        // A zero-length region.
+        // The descriptor's memory region has length zero.
         assert_declined(
             &server,
             &client.token_with_field(1, "00000000"),
@@ -741,8 +746,8 @@ mod cuobject {
         }
 
         /// Makes cuObject transfer the client's whole buffer (`command` is "put" or "get"), and
-        /// sends an HTTP request for each chunk that cuObject asks for. Returns cuObject's final
-        /// result.
+        /// sends an HTTP request for each chunk that cuObject requests. Returns the client
+        /// program's result line: `= ` followed by cuObject's return value.
         async fn transfer(&mut self, server: &ModelServer, command: &str) -> String {
             let mut line = self.send_command(command);
             while !line.starts_with('=') {

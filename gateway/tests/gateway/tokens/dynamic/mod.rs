@@ -1,8 +1,10 @@
-//! Tests of clients that use a dynamically connected (DC) target, as cuObject does.
+//! Tests with clients that expose their memory through an RDMA dynamically connected (DC) target,
+//! as NVIDIA's cuObject library does.
 //!
 //! No hardware is needed. `card.c` mocks the RDMA NIC and its libraries. The mock moves real data
-//! between processes, and checks every field, state and key. Each test here starts a child test
-//! process with the mock preloaded. Each client runs in a process of its own (`client.c`).
+//! between processes, and validates request fields, queue pair states and RDMA keys. Each test here
+//! starts a child test process with the mock preloaded. Each client runs in a process of its own
+//! (`client.c`).
 
 mod card;
 

@@ -32,8 +32,8 @@ pub struct Config {
     /// Cache of values computed from this version of the config.
     #[serde(skip)]
     pub memo: Memo,
-    /// The latest results of [`Config::derive`]. This cache is shared with all versions that were
-    /// produced by updating this config.
+    /// The latest results of [`Config::derive`]. Unlike `memo`, this cache is shared with later
+    /// versions of the config, so that they can update those results incrementally.
     #[serde(skip)]
     pub lineage: Arc<Memo>,
 }
@@ -83,7 +83,8 @@ impl ConfigEntry {
 /// One page of the full config, or the entries changed by a range of versions.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ConfigBatch {
-    /// The version at which a page was read, or the last version whose changes are included.
+    /// For a page, the config version at which it was read. For a batch of changes, the last
+    /// version whose changes are included.
     pub version: ConfigVersion,
     /// [`Identities::revision`] when the batch was read.
     pub identities_revision: u64,
@@ -126,8 +127,8 @@ impl Config {
         }
     }
 
-    /// Returns a value derived from many config entries. The value is computed incrementally, at
-    /// most once per version.
+    /// Returns a value derived from many config entries, such as a lookup table. The value is
+    /// computed incrementally, at most once per config version.
     ///
     /// `update_value` receives the most recently derived value, and the config (older or newer than
     /// `self`) that it was derived from. It must return the value for `self`. `T::default()` must
@@ -170,8 +171,8 @@ impl Config {
         names.filter_map(|name| self.buckets.get(name)).collect()
     }
 
-    /// Returns the buckets whose settings include a document with this name. For
-    /// [`BucketSettings::OBJECT_LOCK`], returns the buckets with object lock.
+    /// Returns the buckets whose settings include a document with this name, such as a quota. For
+    /// [`BucketSettings::OBJECT_LOCK`], returns the buckets with Object Lock enabled.
     pub fn buckets_with_document(&self, document_name: &str) -> SharedMap<BucketId, ()> {
         let index = self.derive(|index: &Arc<DocumentIndex>, previous_config| {
             let mut index = DocumentIndex::clone(index);

@@ -5,12 +5,12 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tenfour_types::MetaGroupId;
 
-/// The replicas of a group.
+/// The replicas that host one metadata group.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Location {
     /// The group's voters.
     pub replicas: BTreeSet<u64>,
-    /// Index of the membership entry in the group's log.
+    /// Index of the membership entry in the group's Raft log that these voters were taken from.
     pub membership_index: u64,
 }
 

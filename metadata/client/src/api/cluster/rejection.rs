@@ -18,8 +18,8 @@ pub enum ClusterRejection {
     BucketOwnedByYou,
     #[error("no such bucket")]
     NoSuchBucket,
-    /// The bucket is no longer in the closing round (deletion attempt) that the command names: it
-    /// was reopened, or is closing in a later round.
+    /// The deletion attempt that the command refers to is over: the bucket was reopened, or a later
+    /// attempt has started.
     #[error("this attempt to delete the bucket was cancelled or superseded")]
     NotClosing,
     #[error("the bucket is not empty")]

@@ -9,8 +9,8 @@ use tenfour_types::{RetentionMode, Versioning};
 pub const SETTING_BYTES_MAX: usize = 256 << 10;
 
 /// The documents that count against the size limits of a bucket and its owner. Other documents,
-/// such as the bucket policy, do not count. An administrator can therefore restrict access even to
-/// a bucket that has reached its limit. Gateways limit each uncounted document to a few KiB.
+/// such as the bucket policy, do not count, so that an administrator can still restrict access to a
+/// bucket that has reached its limit. Gateways limit each of those other documents to a few KiB.
 const SIZE_LIMITED_DOCUMENTS: [&str; 5] = [
     "cors",
     "lifecycle",
@@ -33,8 +33,8 @@ pub struct BucketSettings {
 }
 
 impl BucketSettings {
-    /// The document name that stands for the object lock configuration, so that buckets with object
-    /// lock can be looked up like buckets with a document.
+    /// A pseudo document name for the Object Lock configuration. It is never a key of `documents`,
+    /// but lets buckets with Object Lock be looked up by document name like any others.
     pub const OBJECT_LOCK: &str = "object-lock";
 
     pub(super) fn document_names(&self) -> impl Iterator<Item = &str> {
@@ -67,7 +67,7 @@ pub struct ObjectLock {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DefaultRetention {
     pub mode: RetentionMode,
-    /// The period, in days or years.
+    /// The retention period, in days or years.
     pub count: u32,
     /// Whether `count` is in years of 365 days.
     pub is_years: bool,

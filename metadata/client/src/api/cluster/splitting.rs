@@ -20,8 +20,8 @@ pub struct SplitHistory {
 }
 
 impl SplitHistory {
-    /// Returns `group` and all groups split from it, directly or indirectly. Any of them may hold
-    /// the row of a stripe that was written for `group`.
+    /// Returns `group` and all groups split from it, directly or indirectly. A stripe table row
+    /// first committed to `group` may now be in any of them.
     pub fn with_descendants(&self, group: MetaGroupId) -> Vec<MetaGroupId> {
         let mut groups = vec![group];
         // One pass suffices, because a child has a higher number than its parent.
@@ -38,7 +38,7 @@ impl SplitHistory {
 pub enum SplitPhase {
     /// The replicas are copying the parent group, which still serves all its keys.
     Copying,
-    /// The child group owns half of the parent's keys, and is being bootstrapped.
+    /// The child group now owns half of the parent's keys, and its Raft group is being started.
     Bootstrapping,
     /// Both groups serve requests, and each deletes the rows whose keys now belong to the other.
     Trimming,

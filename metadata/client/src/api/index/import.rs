@@ -3,21 +3,23 @@
 use serde::{Deserialize, Serialize};
 use tenfour_types::{MetaGroupId, VersionId};
 
-/// The bucket setting that exists while a bucket is imported.
+/// Name of the bucket settings document that exists while the bucket is being imported.
 pub const IMPORT_DOCUMENT: &str = "import";
-/// The bucket setting that makes deletions leave tombstones. It exists during an import and after
-/// its cancellation, and holds the import's last settings.
+/// Name of the bucket settings document that makes deletions leave import tombstones. It exists
+/// during an import and after its cancellation, and holds the import's last settings.
 pub const TOMBSTONES_DOCUMENT: &str = "import-tombstones";
-/// The group that stores the progress of all imports. Checkpoints in group 0 would change the config
-/// version, and make every gateway authorize its requests again.
+/// The metadata group that stores the progress of all imports. Group 0 is not used, because each
+/// progress update there would change the config version, and make every gateway authorize its
+/// requests again.
 pub const IMPORT_PROGRESS_GROUP: MetaGroupId = MetaGroupId(1);
 
 /// What this cluster knows about a key of a bucket that is being imported.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ImportedKey {
-    /// Whether the key has a tombstone, after which the source's versions no longer count.
+    /// Whether the key has an import tombstone. If so, its versions in the source store are
+    /// ignored.
     pub has_tombstone: bool,
-    /// Whether the key has any version or delete marker here.
+    /// Whether the key has any version or delete marker in this cluster.
     pub has_versions: bool,
     pub null_version: Option<VersionId>,
     /// Whether a client has changed the tags or locks of one of the key's imported versions.
@@ -41,12 +43,13 @@ pub struct ImportProgress {
     pub updated_ms: u64,
     /// The scan that counts the source's versions, for the estimate of the remaining time.
     pub counted: ImportScan,
-    /// The scan that copies them. It includes versions that were already here, or that failed.
+    /// The scan that copies the versions. Its counts include versions that were already in this
+    /// cluster, or that failed to copy.
     pub copied: ImportScan,
-    /// Bytes copied, including those of unfinished objects. Unlike `copied.bytes`, it omits objects
-    /// that were skipped, so the larger of the two is the better estimate.
+    /// Bytes transferred so far, including partly copied objects. `copied.bytes` omits those, but
+    /// includes skipped objects, so the larger of the two is the better measure of progress.
     pub done_bytes: u64,
-    /// This rate and the next are moving averages over the last seconds.
+    /// Copy rate. This and `bytes_per_second` are moving averages over the last few seconds.
     pub versions_per_second: u64,
     pub bytes_per_second: u64,
     pub failed_keys: u64,

@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 use tenfour_types::{BucketId, ObjectKey};
 
-/// The progress of a scan over all rows of a metadata group. There is at most one scan per day.
-/// Values are ordered so that later progress compares as greater.
+/// The progress of a scan over all rows of a metadata group. There is at most one scan per day. The
+/// field order makes later progress compare as greater.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 pub struct LifecycleScanProgress {
     /// Midnight of the day on which the scan started, in milliseconds since the Unix epoch; 0

@@ -5,8 +5,8 @@ use tenfour_types::{Attributes, BucketId, EncryptionKind, Headers, LeaseId, Obje
 
 /// Key under which the replication configuration is stored in a bucket's settings.
 pub const DOCUMENT_NAME: &str = "replication";
-/// The header with a version's [`ReplicationStatus`]. It is stored in the version's manifest, where
-/// the metadata group updates it, so that reads report it at no cost.
+/// The header that holds a version's [`ReplicationStatus`]. It is stored in the version's manifest,
+/// and the metadata group updates it there, so that reads need no extra lookup.
 pub const STATUS_HEADER: &str = "x-amz-replication-status";
 /// Maximum number of backlogs per response.
 pub const BACKLOGS_MAX: usize = 512;
@@ -66,8 +66,9 @@ pub struct Filter {
 }
 
 impl Filter {
-    /// Whether the rule applies to a version. If several rules apply, [`Filter::includes`] of the
-    /// highest-priority rule decides whether the version is replicated.
+    /// Whether the version's key and tags match the rule. A match alone does not mean that the
+    /// version is replicated: [`Filter::includes`] of the highest-priority matching rule decides
+    /// that.
     pub fn matches(&self, key: &str, attributes: &Attributes) -> bool {
         key.starts_with(&self.prefix) && self.tags.iter().all(|tag| attributes.tags.contains(tag))
     }
@@ -90,7 +91,8 @@ pub struct Scan {
     pub includes_replicas: bool,
 }
 
-/// A change to a bucket's queue. Gateways send it without a lease; repeating it is harmless.
+/// A change to a bucket's replication queue. Gateways send it without a lease; repeating it is
+/// harmless.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum QueueChange {
     Task {
@@ -99,8 +101,8 @@ pub enum QueueChange {
         change: TaskChange,
     },
     /// Queues the next batch of existing versions. The command's config version must equal the
-    /// group's. This ensures that the group already rejects writes that were authorized before the
-    /// rules existed.
+    /// group's. The group then already rejects writes that were authorized before the replication
+    /// rules existed, which the scan could otherwise miss.
     Scan { scan: Scan, now_ms: u64 },
     /// Records why the destination is not accepting versions; empty once it is.
     SetError(String),
@@ -111,19 +113,20 @@ pub enum QueueChange {
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum TaskChange {
-    /// Replaces a pending task's attempt, if it is still `expected`. Fails with
-    /// `PreconditionFailed` otherwise.
+    /// Claims a pending task for a gateway, or renews the claim: sets the task's `attempt`, if it
+    /// currently equals `expected`. Fails with `PreconditionFailed` otherwise.
     Claim {
-        /// The revision that the task must have, unless the claim is being renewed.
+        /// The revision that the task must have; `None` when a claim is being renewed.
         revision: Option<u64>,
         expected: Option<Attempt>,
         attempt: Attempt,
     },
-    /// The destination has the version as of `revision`. If the version has changed since, it stays
-    /// pending.
+    /// Records that the destination has the version, with its attributes as of `revision`. If they
+    /// have changed since, the task stays pending.
     Complete {
         revision: u64,
-        /// The version id that the destination assigned, if it does not keep ours.
+        /// The version id that the destination assigned, if it does not preserve the source's
+        /// version ids.
         replica_id: Option<String>,
         now_ms: u64,
     },
@@ -135,7 +138,8 @@ pub enum TaskChange {
     Cancel { revision: u64 },
 }
 
-/// What the next worker must know if a transfer is interrupted.
+/// A gateway's claim on a task, with what the next gateway needs to know if the transfer is
+/// interrupted.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Attempt {
     /// The gateway that is sending the version.
@@ -149,7 +153,7 @@ pub struct Attempt {
     pub upload_id: Option<String>,
 }
 
-/// A version that is pending or has failed.
+/// The replication of one version, which is pending or has failed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Task {
     pub key: ObjectKey,
@@ -164,7 +168,8 @@ pub struct Task {
     pub error: String,
 }
 
-/// A task, with the related replicas' version ids if the destination assigns its own ids.
+/// A task, with version ids at the destination. These are known only for destinations that assign
+/// their own ids.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TaskView {
     pub task: Task,
@@ -177,7 +182,8 @@ pub struct TaskView {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum TaskState {
-    /// Listed by age, except that each key's versions come oldest first.
+    /// Listed by `Task::since_ms`, except that the versions of one key are listed in version order,
+    /// oldest first.
     Pending,
     /// Listed by key.
     Failed,

@@ -26,9 +26,9 @@ pub struct VersionedIndexResponse {
     pub applied: u64,
     pub response: IndexResponse,
     /// The config version of the last split that this group knows of (see
-    /// [`SplitHistory`](crate::api::cluster::SplitHistory)). If the caller has an older version, it
-    /// does not know about a new group yet. If it has a newer one, this group has not applied the
-    /// split yet.
+    /// [`SplitHistory`](crate::api::cluster::SplitHistory)). If the caller's value is lower, the
+    /// caller does not know about a new group yet. If it is higher, this group has not applied the
+    /// latest split yet.
     pub grouping_version: ConfigVersion,
 }
 

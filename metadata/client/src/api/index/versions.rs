@@ -16,7 +16,8 @@ pub struct NewVersion {
     /// The unguessable part of the version id; random and non-zero.
     pub nonce: u64,
     /// Attributes of the new version. The metadata group fills in the version id and the
-    /// delete-marker flag. The id's `order` is at least the one given here.
+    /// delete-marker flag. The `order` of the id that it assigns is at least that of the id given
+    /// here.
     pub attributes: Attributes,
     /// The event to record, if any.
     pub notification: Option<EventNotification>,
@@ -52,9 +53,9 @@ pub enum AttributeChange {
     LegalHold(bool),
     /// Replaces the ACL grants.
     Grants(Option<String>),
-    /// Replaces the tags and locks of an imported version with those at the source (from level 4).
-    /// Fails with `PreconditionFailed` if the version is not imported, or if a client has changed
-    /// the tags or locks of one of the key's imported versions.
+    /// Replaces the tags and Object Lock settings of an imported version with those in the source
+    /// store (from feature level 4 on). Fails with `PreconditionFailed` if the version is not
+    /// imported, or if a client has changed those attributes on any of the key's imported versions.
     Imported {
         tags: Vec<(String, String)>,
         retention: Option<Retention>,

@@ -15,7 +15,7 @@ impl CommandTicket {
     pub fn id(&self) -> CommandId {
         self.id
     }
-    /// Marks the command as decided, once the caller has received its reply.
+    /// Marks the command as decided. Call this after receiving its reply.
     pub fn mark_decided(self) {
         self.close();
     }
@@ -40,7 +40,7 @@ pub(super) enum StripeTicketState {
 }
 
 /// An allocated stripe id. Dropping the ticket abandons the stripe, unless a commit has been sent.
-/// In that case, the caller must record the commit's outcome explicitly.
+/// Once a commit has been sent, the caller must record its outcome explicitly.
 #[must_use]
 pub struct StripeTicket {
     pub(super) id: StripeId,
@@ -99,7 +99,7 @@ impl Drop for StripeTicket {
     }
 }
 
-/// Keeps the data that a read saw from being released, until dropped.
+/// While this ticket exists, the object data that a read's metadata refers to is not freed.
 #[must_use]
 pub struct ReadTicket {
     pub(super) number: u64,
@@ -114,8 +114,8 @@ impl ReadTicket {
         self.group
     }
 
-    /// Makes the ticket protect the data at the response's group and log index, instead of at the
-    /// previous ones.
+    /// Pins the given group and log index, which come from the response, and unpins the previous
+    /// ones.
     pub(super) fn move_to(&mut self, group: MetaGroupId, log_index: u64) {
         let mut state = self.lease.shared.state.lock();
         state.group(group).pin(log_index);

@@ -1,4 +1,5 @@
-//! Bucket usage over metadata groups 1..n, and the distribution of quotas among them.
+//! Sums a bucket's usage over the metadata groups that store objects (all but group 0), and divides
+//! its quota into one share per group.
 //!
 //! Each group rejects writes beyond its share, so a quota is enforced exactly, however many
 //! gateways write at once. Before one group's share is raised, the other groups' shares are
@@ -19,11 +20,12 @@ use tenfour_types::{BucketId, MetaGroupId, Scaled as _};
 /// Maximum number of allocation steps. A step has to be repeated if another client reallocates the
 /// quota at the same time.
 const ALLOCATION_STEPS_MAX: usize = 32;
-/// Initial delay between polls while the groups learn of a new allocation; later delays are longer.
+/// Initial delay between polls while new quota shares propagate to the groups; later delays are
+/// longer.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
-/// Time allowed for all groups to learn of the latest allocation. This exceeds any delay from a
-/// slow disk or an election. A group that still has an older allocation after this time must have
-/// been restored from a backup.
+/// Time allowed for the latest quota shares to reach all groups. This exceeds any delay from a slow
+/// disk or an election, so a group that still has an older share after this time must have been
+/// restored from a backup.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Whether a bucket's quota allows a write.
@@ -70,7 +72,8 @@ impl Allocation {
 }
 
 impl Metadata {
-    /// Returns the usage of each bucket, in order, or `None` while it is still being counted.
+    /// Returns the usage of each bucket, in the order of `buckets`, or `None` while any group is
+    /// still counting its usage.
     pub async fn usage(&self, buckets: &[BucketId]) -> Result<Option<Vec<Usage>>, MetadataError> {
         let mut totals = Vec::with_capacity(buckets.len());
         for batch in buckets.chunks(USAGE_BUCKETS_MAX) {
@@ -130,8 +133,8 @@ impl Metadata {
 
     /// Distributes a bucket's quota among the groups. The shares never add up to more than the
     /// quota. If `extra_demand` is `(group, extra)`, that group's share is raised so that it can
-    /// store `extra` in addition to its current usage. If the quota changes in the meantime, the
-    /// new quota is used.
+    /// store `extra` in addition to its current usage. If the bucket's quota is changed during the
+    /// call, the new value replaces `quota`.
     pub async fn allocate_quota(
         &self,
         bucket: BucketId,
@@ -227,8 +230,9 @@ impl Metadata {
         ))
     }
 
-    /// Commits an allocation, and returns whether the bucket still exists. After a concurrent
-    /// reallocation or quota change, reloads `quota`.
+    /// Commits new shares, and returns whether the bucket still exists. If the commit is rejected
+    /// because of a concurrent reallocation or quota change, reloads `quota` and returns `true`, so
+    /// that the caller plans again.
     async fn commit_allocation(
         &self,
         bucket: BucketId,

@@ -1,5 +1,5 @@
-//! Plans the distribution of a byte or object quota among metadata groups 1..n, one step at a time.
-//! Each group enforces its own share of the quota.
+//! Plans the distribution of a byte or object quota among the metadata groups that store objects,
+//! one step at a time. Each group enforces its own share of the quota.
 //!
 //! A group's capacity is the greater of its share and its usage. Invariant: the capacities add up
 //! to at most the quota, unless the usage alone already exceeds it. Moving quota between groups
@@ -225,7 +225,7 @@ mod tests {
         prop::collection::vec(event, 1..60)
     }
 
-    /// Applies a write as the state machine does.
+    /// Applies a write as the state machine does: only if it fits into the group's share.
     fn store(group_quotas: &mut [GroupQuota], group: usize, bytes: u64) {
         let group_quota = &mut group_quotas[group];
         if group_quota

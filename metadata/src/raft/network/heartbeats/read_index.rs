@@ -1,21 +1,22 @@
-//! `ReadIndex` for linearizable reads, bypassing openraft's core. The core blocks on each log
+//! `ReadIndex` for linearizable reads, bypassing openraft's core task. The core blocks on each log
 //! flush, both at the leader and at the followers. Reads that went through it would wait for
 //! unrelated disk writes.
 //!
-//! A read sees all previously acknowledged writes if two conditions hold:
+//! A read sees all previously acknowledged writes if two conditions hold.
 //!
-//! 1. The leader has applied everything that was committed when the read arrived. A leader knows
-//!    the commit index once one of its own entries is committed.
-//! 2. No other replica had become leader by then. To prove this, the leader sends a probe after the
-//!    read arrives, and a majority must confirm that their persisted votes are for this leader.
-//!    Another leader would have needed one of those votes.
+//! First, the leader has applied everything that was committed when the read arrived. A leader
+//! knows the commit index once an entry of its own term is committed.
+//!
+//! Second, no other replica had become leader by then. To prove this, the leader sends a probe
+//! after the read arrives, and a majority must confirm that their persisted votes are for this
+//! leader. Another leader would have needed one of those votes.
 //!
 //! The set of voters comes from openraft's metrics, which may be one iteration of its core loop out
-//! of date. That is safe: the two steps of a membership change are at least one iteration apart, so
-//! the metrics can miss only the first step. In that step, a leader still needs a majority of the
-//! old voters.
+//! of date. That is safe: the two steps of a membership change (entering and leaving joint
+//! consensus) are at least one iteration apart, so the metrics can miss only the first step. During
+//! joint consensus, any leader still needs a majority of the old voters.
 //!
-//! A confirmation does not renew the leader's lease, so a leader with a hung disk is still
+//! A probe does not renew the leader's lease on a follower, so a leader with a hung disk is still
 //! replaced. If leadership cannot be confirmed this way, the read falls back to openraft's own
 //! check.
 
@@ -31,7 +32,8 @@ use tenfour_metadata_client::net::{GROUP_HEARTBEATS_LEVEL, Kind, Link};
 use tenfour_types::{Level, Scaled};
 use tokio::time::timeout;
 
-/// How long to wait for the followers that formed the last majority before probing the others too.
+/// How long to wait for the followers that confirmed the previous round before probing the other
+/// followers too.
 const PROBE_HEDGE_DELAY: Duration = Duration::from_millis(3);
 
 impl GroupLiveness {
@@ -71,8 +73,9 @@ impl GroupLiveness {
             .is_ok()
     }
 
-    /// Returns whether a majority follows `vote`. First probes the followers that formed the last
-    /// majority. Probes the others only if one of those fails or is late.
+    /// Returns whether a majority follows the leader identified by `vote`. First probes the
+    /// followers that confirmed the previous round. Probes the others only if one of those fails or
+    /// is late.
     async fn probe_majority(
         &self,
         vote: Vote,

@@ -1,5 +1,6 @@
-//! Per-bucket usage of the *leaving* keys, which a pending split will move to the child group.
-//! Counting them in advance lets both groups know their usage as soon as the split takes effect.
+//! Per-bucket usage of the *leaving* keys: the object keys that a pending split will move to the
+//! child group. Counting their usage in advance lets both groups know their usage as soon as the
+//! split takes effect.
 //!
 //! Invariant: the stored usage is the sum over the leaving keys' rows that have been counted so
 //! far.
@@ -226,8 +227,8 @@ pub(in crate::state::index) fn split_usage(table: &mut dyn TableMut) -> Result<(
     Ok(())
 }
 
-/// Splits a quota share between parent and child. Each group gets its current usage (if the share
-/// is large enough), plus half of the unused share.
+/// Splits a quota share, and returns the parent's and the child's part. Each group gets an amount
+/// equal to its current usage (if the share is large enough), plus half of the unused share.
 fn split_share(
     share: Option<u64>,
     parent_used: u64,
@@ -254,7 +255,8 @@ pub(in crate::state::index) fn adopt_child_usage(
     clear(table)
 }
 
-/// Restarts the usage count from zero, for a split whose leaving keys were not counted in advance.
+/// Restarts the group's whole usage count from zero. Needed after a split whose leaving keys were
+/// not counted in advance.
 pub(in crate::state::index) fn recount(table: &mut dyn TableMut) -> Result<(), TableError> {
     clear(table)?;
     for (bucket, stored_usage) in super::load_all_usage(table, tag::USAGE)? {

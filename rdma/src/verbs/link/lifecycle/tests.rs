@@ -27,8 +27,9 @@ async fn idle_end_detects_loss_of_peer_host() {
         };
         Domain::open(config).unwrap()
     };
-    // The server must never probe the connection. A probe would find the server's queue pair
-    // destroyed, and the server would then notify the client.
+    // The long timeout keeps the server from probing the connection. A probe would fail on the
+    // server's destroyed queue pair, and the server would then disconnect, which a dead host cannot
+    // do.
     let (server, client) = (
         open_domain("server", Duration::from_secs(3600)),
         open_domain("client", Duration::from_secs(1)),
@@ -87,8 +88,9 @@ async fn idle_end_detects_loss_of_peer_host() {
         .expect("the grant's memory should return to the pool");
 }
 
-/// Covers a race in which credits must be returned while another thread is posting. By the time
-/// that thread finishes, the receive queue is full.
+/// Covers a race: a credit return is queued while another thread is posting, and the receive queue
+/// is full by the time that thread finishes. The credits must still be returned once the
+/// application drains the queue.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn deferred_credits_are_returned_when_queue_drains() {
@@ -126,8 +128,8 @@ async fn deferred_credits_are_returned_when_queue_drains() {
     let Link::Verbs(link) = receiver.link() else {
         panic!("expected a verbs link")
     };
-    // Nearly fill the receive queue. It must still have space when the next batch of credits is
-    // due, and be full once the sender has used all its credits.
+    // Nearly fill the receive queue. The queue must still have space when the next credit return is
+    // queued, and must be full once the sender has used all its credits.
     for _ in 0..230 {
         sender.send(Bytes::new()).await.unwrap();
     }

@@ -105,7 +105,7 @@ async fn transfers_issue_no_firmware_commands() {
     EMULATE_HARDWARE.store(false, Ordering::Relaxed);
     transfer(&domains, &connections, 1).await;
     let initial_command_count = FIRMWARE_COMMAND_COUNT.load(Ordering::Relaxed);
-    // Run more transfers than a window has distinct keys, so that the keys wrap around.
+    // Run more transfers than a window has distinct keys (256), so that the keys wrap around.
     for round in 0..=600_u32 {
         let time_limit = Duration::from_secs(60);
         timeout(time_limit, transfer(&domains, &connections, round as u8))
