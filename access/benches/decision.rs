@@ -66,12 +66,12 @@ fn main() {
                 decide(&applicable_policies, &request).is_allowed,
                 outcome == "allowed"
             );
-            measure(&format!("{label}, {outcome}"), || {
+            print_best_time(&format!("{label}, {outcome}"), || {
                 decide(&applicable_policies, &request).is_allowed
             });
         }
     }
-    measure("building a request context", || {
+    print_best_time("building a request context", || {
         build_context() == Context::default()
     });
 }
@@ -81,8 +81,8 @@ fn main() {
 /// fields in `allowing_fields`. All others use `filler_fields`, with `N` replaced by the policy and
 /// statement numbers.
 fn build_policies(filler_fields: &str, allowing_fields: &str) -> Vec<Arc<NamedPolicy>> {
-    let statement = |policy_number: usize, statement_number: usize| {
-        let resource = if (policy_number, statement_number) == (9, 9) {
+    let build_statement = |policy_number: usize, statement_number: usize| {
+        let resource_fields = if (policy_number, statement_number) == (9, 9) {
             allowing_fields.to_owned()
         } else {
             filler_fields.replace('N', &format!("{policy_number}{statement_number}"))
@@ -98,12 +98,12 @@ fn build_policies(filler_fields: &str, allowing_fields: &str) -> Vec<Arc<NamedPo
             ""
         };
         format!(
-            r#"{{"Sid": "S{statement_number}", "Effect": "{effect}", {principal} "Action": ["s3:Get*", "s3:PutObject"], {resource}}}"#
+            r#"{{"Sid": "S{statement_number}", "Effect": "{effect}", {principal} "Action": ["s3:Get*", "s3:PutObject"], {resource_fields}}}"#
         )
     };
     let build_policy = |policy_number: usize| {
         let statements: Vec<String> = (0..10)
-            .map(|number| statement(policy_number, number))
+            .map(|number| build_statement(policy_number, number))
             .collect();
         let text = format!(
             r#"{{"Version": "2012-10-17", "Statement": [{}]}}"#,
@@ -144,7 +144,7 @@ fn build_context() -> Context {
     context
 }
 
-fn measure(label: &str, mut run: impl FnMut() -> bool) {
+fn print_best_time(label: &str, mut run: impl FnMut() -> bool) {
     let mut best_ns = f64::MAX;
     for _ in 0..5 {
         let start_time = Instant::now();

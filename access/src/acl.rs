@@ -353,7 +353,7 @@ mod tests {
     fn grants_apply_to_their_grantees() {
         let (anonymous, bob, carol) = (Principal::anonymous(), user("bob"), user("carol"));
         let requesters = [(&anonymous, None), (&bob, Some("bob")), (&carol, None)];
-        let can_read = |grantee: Grantee, ignores_public| {
+        let can_each_requester_read = |grantee: Grantee, ignores_public| {
             let acl = acl_with(&[(grantee, Permission::Read)]);
             requesters.map(|requester| {
                 acl.allow_reason(
@@ -366,12 +366,15 @@ mod tests {
             })
         };
         assert_eq!(
-            can_read(Grantee::User("bob".into()), true),
+            can_each_requester_read(Grantee::User("bob".into()), true),
             [false, true, false]
         );
-        assert_eq!(can_read(Grantee::Group(Group::AllUsers), false), [true; 3]);
         assert_eq!(
-            can_read(Grantee::Group(Group::AuthenticatedUsers), false),
+            can_each_requester_read(Grantee::Group(Group::AllUsers), false),
+            [true; 3]
+        );
+        assert_eq!(
+            can_each_requester_read(Grantee::Group(Group::AuthenticatedUsers), false),
             [false, true, true]
         );
         for group in [
@@ -380,7 +383,7 @@ mod tests {
             Group::LogDelivery,
         ] {
             assert_eq!(
-                can_read(Grantee::Group(group), true),
+                can_each_requester_read(Grantee::Group(group), true),
                 [false; 3],
                 "{group:?}"
             );

@@ -43,7 +43,7 @@ pub enum AclError {
     #[error("The canned ACL '{0}' is not supported.")]
     UnknownCannedAcl(String),
     #[error("Specifying both Canned ACLs and Header Grants is not allowed")]
-    CannedAndGrants,
+    CannedAclWithGrantHeaders,
     /// A malformed ACL header.
     #[error("Argument format not recognized")]
     InvalidHeader,
@@ -70,7 +70,7 @@ impl AclError {
             Self::NotSupported => "AccessControlListNotSupported",
             Self::BucketOwnerEnforced => "InvalidBucketAclWithObjectOwnership",
             Self::PublicAclBlocked => "AccessDenied",
-            Self::CannedAndGrants => "InvalidRequest",
+            Self::CannedAclWithGrantHeaders => "InvalidRequest",
             Self::UnresolvableEmail => "UnresolvableGrantByEmailAddress",
             Self::Malformed => "MalformedACLError",
             Self::UnknownCannedAcl(_)
@@ -113,7 +113,7 @@ impl RequestedAcl {
             }
         }
         match canned_name {
-            Some(_) if !grants.is_empty() => Err(AclError::CannedAndGrants),
+            Some(_) if !grants.is_empty() => Err(AclError::CannedAclWithGrantHeaders),
             Some(name) => Ok(Self::Canned(name)),
             None if grants.is_empty() => Ok(Self::Unspecified),
             None => Self::from_grants(grants),
@@ -130,7 +130,7 @@ impl RequestedAcl {
     }
 
     /// Returns the users named as grantees. The caller must check that they exist.
-    pub fn users(&self) -> impl Iterator<Item = &str> {
+    pub fn grantee_user_ids(&self) -> impl Iterator<Item = &str> {
         let grants = if let Self::Grants(grants) = self {
             grants.as_slice()
         } else {
@@ -313,7 +313,7 @@ impl AclControls {
 
     /// Validates the ACL requested for a bucket, and returns it as explicit grants.
     pub fn bucket_acl(&self, requested_acl: &RequestedAcl, owner: &str) -> Result<Acl, AclError> {
-        self.validate(
+        self.check_against_settings(
             requested_acl,
             requested_acl.to_acl(AclResource::Bucket, owner, owner)?,
             owner,
@@ -328,7 +328,7 @@ impl AclControls {
         owner: &str,
         bucket_owner: &str,
     ) -> Result<Acl, AclError> {
-        self.validate(
+        self.check_against_settings(
             requested_acl,
             requested_acl.to_acl(AclResource::Object, owner, bucket_owner)?,
             bucket_owner,
@@ -354,7 +354,7 @@ impl AclControls {
         self.object_acl(requested_acl, owner, bucket_owner)
     }
 
-    fn validate(
+    fn check_against_settings(
         &self,
         requested_acl: &RequestedAcl,
         acl: Acl,
@@ -483,7 +483,10 @@ mod tests {
         );
         assert_eq!(acl.owner, "dave");
         assert_eq!(
-            requested_acl.unwrap().users().collect::<Vec<_>>(),
+            requested_acl
+                .unwrap()
+                .grantee_user_ids()
+                .collect::<Vec<_>>(),
             ["b,o=b", "carol", "alice"]
         );
         assert_eq!(
@@ -515,9 +518,12 @@ mod tests {
         assert!(
             parse_headers(&[("x-amz-grant-read", &vec!["id=x"; GRANTS_MAX].join(","))]).is_ok()
         );
-        let canned_with_grants =
+        let canned_with_grants_result =
             parse_headers(&[("x-amz-acl", "private"), ("x-amz-grant-read", "id=x")]);
-        assert_eq!(canned_with_grants.unwrap_err().code(), "InvalidRequest");
+        assert_eq!(
+            canned_with_grants_result.unwrap_err().code(),
+            "InvalidRequest"
+        );
         let repeated_header =
             parse_headers(&[("x-amz-acl", "private"), ("x-amz-acl", "public-read")]);
         assert_eq!(repeated_header.unwrap_err().code(), "InvalidArgument");

@@ -251,9 +251,9 @@ const SERVICE_PREFIXES: [&str; 5] = ["aws", "s3", "iam", "sts", "kms"];
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum KeyAvailability {
     /// Any request may supply the key.
-    General,
+    AnyAction,
     /// Only requests for these actions may supply the key.
-    Actions(&'static [&'static str]),
+    OnlyActions(&'static [&'static str]),
     /// No request supplies the key, because it describes an unsupported feature.
     Absent,
     /// The key refers to a bucket tag. Bucket tags are not visible to policies.
@@ -279,7 +279,7 @@ fn actions_for_key(key: &str) -> Option<&'static [&'static str]> {
 }
 
 /// Whether a key belongs to an identity provider rather than to a service.
-pub(crate) fn is_provider_key(key: &str) -> bool {
+pub(crate) fn is_identity_provider_key(key: &str) -> bool {
     key.split_once(':').is_some_and(|(prefix, _)| {
         !SERVICE_PREFIXES
             .iter()
@@ -291,19 +291,19 @@ pub(crate) fn is_provider_key(key: &str) -> bool {
 pub fn availability(key: &str) -> Option<KeyAvailability> {
     let is_listed_in = |names: &[&str]| names.iter().any(|name| key_matches(name, key));
     let is_session_claim = key.rsplit_once(':').is_some_and(|(_, claim)| {
-        is_provider_key(key)
+        is_identity_provider_key(key)
             && SESSION_CLAIMS
                 .iter()
                 .any(|name| name.eq_ignore_ascii_case(claim))
     });
     if is_session_claim || is_listed_in(GENERAL_KEYS) {
-        Some(KeyAvailability::General)
+        Some(KeyAvailability::AnyAction)
     } else if is_listed_in(UNSUPPORTED_FEATURE_KEYS) {
         Some(KeyAvailability::Absent)
     } else if is_listed_in(BUCKET_TAG_KEYS) {
         Some(KeyAvailability::BucketTag)
     } else {
-        actions_for_key(key).map(KeyAvailability::Actions)
+        actions_for_key(key).map(KeyAvailability::OnlyActions)
     }
 }
 
@@ -332,7 +332,7 @@ pub fn with_dependent_actions(
 /// of an identity provider's name (`id.example/:sub` becomes `id.example:sub`).
 pub(crate) fn normalize(key: &str) -> Box<str> {
     let key = key.to_lowercase();
-    if is_provider_key(&key) {
+    if is_identity_provider_key(&key) {
         key.replacen("/:", ":", 1)
     } else {
         key

@@ -23,9 +23,9 @@ pub struct ApplicablePolicies<'a> {
     /// The bucket policy, or the role's trust policy.
     pub resource: Option<&'a NamedPolicy>,
     /// Whether the requester owns the bucket, and so needs no policy to allow the request.
-    pub is_owner: bool,
+    pub is_bucket_owner: bool,
     /// Description of the ACL grant that allows the request, if any.
-    pub acl_grant: Option<&'a str>,
+    pub acl_allow_reason: Option<&'a str>,
     /// The `RestrictPublicBuckets` setting. If it is set, a public resource policy grants no access
     /// to principals outside the account.
     pub restrict_public_buckets: bool,
@@ -100,7 +100,7 @@ pub fn decide(policies: &ApplicablePolicies<'_>, request: &Request<'_>) -> Decis
     // The issuer chooses the federated user's name, which determines `aws:username`, `aws:userid`
     // and `aws:PrincipalArn`. The issuer must not gain access by picking a name that matches a
     // policy, so also evaluate the request as if the issuer had sent it.
-    let resource_policy_names_session = request.context.get(UNAUTHORIZED_NAME_KEY).is_none()
+    let resource_policy_names_federated_user = request.context.get(UNAUTHORIZED_NAME_KEY).is_none()
         && with_prepared_request(request, |prepared_request| {
             matches!(
                 policies.find_resource_allow(prepared_request),
@@ -117,7 +117,7 @@ pub fn decide(policies: &ApplicablePolicies<'_>, request: &Request<'_>) -> Decis
             ..*request
         },
         |prepared_request| {
-            if resource_policy_names_session {
+            if resource_policy_names_federated_user {
                 policies.find_explicit_deny(prepared_request)
             } else {
                 Some(evaluate(&policies, false, prepared_request))
@@ -206,7 +206,7 @@ fn evaluate(
     let allow_reason = if is_root {
         Ok("root has full access".into())
     } else {
-        policies.find_allow(prepared_request)
+        policies.find_provisional_allow(prepared_request)
     };
     match allow_reason {
         Err(decision) => decision,
@@ -232,9 +232,9 @@ fn to_lowercase<'a>(action: &str, buffer: &'a mut [u8; 64]) -> Cow<'a, str> {
 
 /// A statement's label and its policy's name, formatted for use in [`Decision::reason`].
 #[derive(Clone, Copy)]
-struct StatementRef<'a>(&'a str, &'a str);
+struct StatementDescription<'a>(&'a str, &'a str);
 
-impl fmt::Display for StatementRef<'_> {
+impl fmt::Display for StatementDescription<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self(statement, policy) = self;
         write!(f, "{statement} of {policy}")
@@ -247,16 +247,19 @@ fn find_explicit_deny_in(
 ) -> Option<Decision> {
     let statement = policy.policy.find_deny(prepared_request)?;
     Some(Decision::denied(
-        StatementRef(statement, &policy.name).to_string(),
+        StatementDescription(statement, &policy.name).to_string(),
     ))
 }
 
 fn find_allowing_statement<'a>(
     policy: &'a NamedPolicy,
     prepared_request: &PreparedRequest<'_>,
-) -> Option<(PrincipalMatch, StatementRef<'a>)> {
+) -> Option<(PrincipalMatch, StatementDescription<'a>)> {
     let (principal_match, statement) = policy.policy.find_allow(prepared_request)?;
-    Some((principal_match, StatementRef(statement, &policy.name)))
+    Some((
+        principal_match,
+        StatementDescription(statement, &policy.name),
+    ))
 }
 
 impl ApplicablePolicies<'_> {
@@ -279,7 +282,10 @@ impl ApplicablePolicies<'_> {
     /// `Ok` holds the reason for a provisional allow: the caller must still check the permissions
     /// boundary and the session policies. `Err` holds a final decision, which may be an allow as
     /// well as a denial.
-    fn find_allow(&self, prepared_request: &PreparedRequest<'_>) -> Result<String, Decision> {
+    fn find_provisional_allow(
+        &self,
+        prepared_request: &PreparedRequest<'_>,
+    ) -> Result<String, Decision> {
         // To assume a role, the role's trust policy must allow it; the requester's own policies are
         // not enough. The exception is `sts:TagSession` on a federated user (an `arn:aws:sts::`
         // resource), which has no trust policy.
@@ -319,7 +325,7 @@ impl ApplicablePolicies<'_> {
         {
             return Ok("root issued the session".to_owned());
         }
-        if self.is_owner && !needs_trust_policy {
+        if self.is_bucket_owner && !needs_trust_policy {
             return Ok("the bucket owner has full access".to_owned());
         }
         if let Some((_, statement)) = self
@@ -329,7 +335,7 @@ impl ApplicablePolicies<'_> {
         {
             return Ok(statement.to_string());
         }
-        match (self.acl_grant, resource_match) {
+        match (self.acl_allow_reason, resource_match) {
             (Some(grant), _) if !needs_trust_policy => Ok(grant.to_owned()),
             (_, Some((_, statement))) => Err(Decision::denied(format!(
                 "no policy allows the request: {statement} only delegates to the requester's \
@@ -344,7 +350,7 @@ impl ApplicablePolicies<'_> {
     fn find_resource_allow(
         &self,
         prepared_request: &PreparedRequest<'_>,
-    ) -> Option<(PrincipalMatch, StatementRef<'_>)> {
+    ) -> Option<(PrincipalMatch, StatementDescription<'_>)> {
         let policy = self.resource?;
         let is_restricted =
             self.restrict_public_buckets && !prepared_request.request.principal.is_in_account();
@@ -459,7 +465,7 @@ mod tests {
         let policies = ApplicablePolicies {
             identity: &policies,
             resource: Some(&policy),
-            is_owner: true,
+            is_bucket_owner: true,
             ..ApplicablePolicies::default()
         };
         assert_eq!(

@@ -109,20 +109,20 @@ fn check_invariants(
         "actions must be case-insensitive"
     );
     let is_explicit_deny = decision.reason.starts_with("statement ") && !decision.is_allowed;
-    let owner_decision = decide(
+    let decision_with_ownership_and_acl = decide(
         &ApplicablePolicies {
-            is_owner: true,
-            acl_grant: Some("a grant"),
+            is_bucket_owner: true,
+            acl_allow_reason: Some("a grant"),
             ..applicable_policies
         },
         &request,
     );
     assert!(
-        !is_explicit_deny || !owner_decision.is_allowed,
+        !is_explicit_deny || !decision_with_ownership_and_acl.is_allowed,
         "an explicit deny must win"
     );
     assert!(
-        !decision.is_allowed || owner_decision.is_allowed,
+        !decision.is_allowed || decision_with_ownership_and_acl.is_allowed,
         "ownership must not remove access"
     );
     let policies_with_boundary = ApplicablePolicies {

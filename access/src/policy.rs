@@ -17,7 +17,7 @@ mod values;
 
 pub(crate) use bigrams::PreparedRequest;
 pub use check::Finding;
-pub use condition::COPY_SOURCE;
+pub use condition::COPY_SOURCE_KEY;
 pub use error::PolicyError;
 pub(crate) use principals::PolicyPrincipal;
 pub use principals::PrincipalMatch;
@@ -163,7 +163,7 @@ impl Policy {
             if let PolicyPrincipal::Arn(arn) = principal
                 && let Some(id) = ids.get(&**arn)
             {
-                *principal = PolicyPrincipal::Bound {
+                *principal = PolicyPrincipal::BoundToId {
                     arn: arn.clone(),
                     id: id.as_str().into(),
                 };
@@ -205,7 +205,7 @@ impl Policy {
         prepared_request: &PreparedRequest<'_>,
     ) -> impl Iterator<Item = (&'a str, bool)> {
         let is_applicable = move |statement: &&Statement| {
-            statement.applies_to(prepared_request)
+            statement.applies_ignoring_principal(prepared_request)
                 && statement
                     .principal_match(&prepared_request.request)
                     .is_some()
@@ -223,7 +223,7 @@ impl Policy {
     ) -> Option<&'a str> {
         let mut deny_statements = self.statements[..self.deny_count].iter();
         let matching_statement = deny_statements.find(|statement| {
-            statement.applies_to(prepared_request)
+            statement.applies_ignoring_principal(prepared_request)
                 && statement
                     .principal_match(&prepared_request.request)
                     .is_some()
@@ -239,7 +239,7 @@ impl Policy {
     ) -> Option<(PrincipalMatch, &'a str)> {
         let mut best_match: Option<(PrincipalMatch, &str)> = None;
         for statement in &self.statements[self.deny_count..] {
-            if !statement.applies_to(prepared_request) {
+            if !statement.applies_ignoring_principal(prepared_request) {
                 continue;
             }
             let principal_match = statement.principal_match(&prepared_request.request);

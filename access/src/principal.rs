@@ -20,7 +20,7 @@ pub enum PrincipalKind {
     AssumedRole,
     /// A requester that presents an identity provider's token in order to assume a role. Not to be
     /// confused with `FederatedUser`.
-    Federated,
+    WebIdentity,
     /// A session that a user obtained with `GetFederationToken`.
     FederatedUser,
     /// The cluster itself, acting as an AWS service. [`Principal::id`] holds the service's name.
@@ -64,9 +64,9 @@ impl Principal {
 
     /// Returns the principal of a web identity token. `provider_arn` has the form
     /// `arn:aws:iam::ACCOUNT:oidc-provider/HOST/PATH`.
-    pub fn federated(provider_arn: &str, subject: &str) -> Self {
+    pub fn web_identity(provider_arn: &str, subject: &str) -> Self {
         Self {
-            kind: PrincipalKind::Federated,
+            kind: PrincipalKind::WebIdentity,
             arn: provider_arn.to_owned(),
             id: subject.to_owned(),
             ..Self::anonymous()
@@ -87,7 +87,7 @@ impl Principal {
     pub fn is_in_account(&self) -> bool {
         !matches!(
             self.kind,
-            PrincipalKind::Anonymous | PrincipalKind::Federated | PrincipalKind::Service
+            PrincipalKind::Anonymous | PrincipalKind::WebIdentity | PrincipalKind::Service
         )
     }
 
@@ -98,7 +98,7 @@ impl Principal {
                 .split_once(":oidc-provider/")
                 .map(|(_, suffix)| suffix)
         };
-        self.kind == PrincipalKind::Federated
+        self.kind == PrincipalKind::WebIdentity
             && (self.arn == provider || host_and_path() == Some(provider))
     }
 }

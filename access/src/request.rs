@@ -47,7 +47,7 @@ impl<'a> Request<'a> {
     /// Returns the values of the condition key `key`, which must be in lower case. Keys that
     /// describe the principal are derived from `principal` and never read from `context`, so they
     /// cannot be spoofed.
-    pub fn values(&self, key: &str) -> Option<ConditionValues<'a>> {
+    pub fn condition_values(&self, key: &str) -> Option<ConditionValues<'a>> {
         let Some(name) = key.strip_prefix("aws:") else {
             return self.context.get_lowercase(key).map(ConditionValues::Many);
         };
@@ -84,7 +84,7 @@ impl<'a> Request<'a> {
                 PrincipalKind::User => "User",
                 PrincipalKind::Service => "Service",
                 PrincipalKind::AssumedRole => "AssumedRole",
-                PrincipalKind::Federated | PrincipalKind::FederatedUser => "FederatedUser",
+                PrincipalKind::WebIdentity | PrincipalKind::FederatedUser => "FederatedUser",
             }),
             _ => return self.context.get_lowercase(key).map(ConditionValues::Many),
         };

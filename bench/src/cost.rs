@@ -1,14 +1,14 @@
 //! Measures an operation's wall-clock time, and the CPU time that this process and the local
 //! servers spend on it.
 
-use super::processes::{CpuSeconds, Processes, cpu_seconds};
+use super::processes::{CpuSecondsByRole, Processes, cpu_seconds};
 use anyhow::Result;
 use std::time::Instant;
 
 pub(super) struct Cost {
     pub(super) elapsed_seconds: f64,
     /// CPU time of the servers, by role.
-    pub(super) cpu_seconds_by_role: CpuSeconds,
+    pub(super) server_cpu_seconds_by_role: CpuSecondsByRole,
     /// CPU time of this process.
     pub(super) client_cpu_seconds: f64,
 }
@@ -40,7 +40,7 @@ impl Cost {
             result,
             Self {
                 elapsed_seconds,
-                cpu_seconds_by_role: server_seconds,
+                server_cpu_seconds_by_role: server_seconds,
                 client_cpu_seconds: client_seconds,
             },
         ))
@@ -48,6 +48,6 @@ impl Cost {
 
     /// Returns the total CPU time of all servers.
     pub(super) fn total_server_cpu_seconds(&self) -> f64 {
-        self.cpu_seconds_by_role.values().sum()
+        self.server_cpu_seconds_by_role.values().sum()
     }
 }

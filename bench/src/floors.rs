@@ -40,7 +40,7 @@ pub struct FloorsArguments {
 
 /// The cost of one operation.
 #[derive(Serialize)]
-struct Floor {
+struct OperationCost {
     name: &'static str,
     elapsed_us: f64,
     cpu_us: f64,
@@ -54,7 +54,7 @@ pub fn run(arguments: &FloorsArguments) -> Result<()> {
             .with_context(|| format!("failed to measure direct I/O in {}", dir.display()))?,
     );
     floors.extend(measure_memory()?);
-    let format_row = |floor: &Floor| {
+    let format_row = |floor: &OperationCost| {
         vec![
             floor.name.to_owned(),
             format!("{:.1}", floor.elapsed_us),
@@ -74,14 +74,17 @@ pub fn run(arguments: &FloorsArguments) -> Result<()> {
 }
 
 /// Times `work`, which returns the number of operations that it ran.
-fn measure(name: &'static str, work: impl FnOnce() -> io::Result<usize>) -> io::Result<Floor> {
+fn measure(
+    name: &'static str,
+    work: impl FnOnce() -> io::Result<usize>,
+) -> io::Result<OperationCost> {
     let cpu_us = || {
         let time = clock_gettime(ClockId::ProcessCPUTime);
         time.tv_sec as f64 * 1e6 + time.tv_nsec as f64 / 1e3
     };
     let (start_time, initial_cpu_us) = (Instant::now(), cpu_us());
     let count = work()? as f64;
-    Ok(Floor {
+    Ok(OperationCost {
         name,
         elapsed_us: start_time.elapsed().as_secs_f64() * 1e6 / count,
         cpu_us: (cpu_us() - initial_cpu_us) / count,
@@ -93,7 +96,7 @@ fn measure(name: &'static str, work: impl FnOnce() -> io::Result<usize>) -> io::
 fn measure_repeatedly(
     name: &'static str,
     mut operation: impl FnMut(usize) -> io::Result<()>,
-) -> io::Result<Floor> {
+) -> io::Result<OperationCost> {
     measure(name, || {
         let (start_time, mut count) = (Instant::now(), 0);
         while count == 0 || start_time.elapsed() < MEASUREMENT_DURATION {
@@ -104,20 +107,20 @@ fn measure_repeatedly(
     })
 }
 
-fn measure_round_trips() -> io::Result<Vec<Floor>> {
+fn measure_round_trips() -> io::Result<Vec<OperationCost>> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let client = TcpStream::connect(listener.local_addr()?)?;
     let (server, _) = listener.accept()?;
     client.set_nodelay(true)?;
     server.set_nodelay(true)?;
     let new_eventfd = || eventfd(0, EventfdFlags::CLOEXEC).map(File::from);
-    let (request, response) = (new_eventfd()?, new_eventfd()?);
+    let (request_eventfd, response_eventfd) = (new_eventfd()?, new_eventfd()?);
     Ok(vec![
         measure_ping_pong("TCP round trip", (&client, &client), (&server, &server), 8)?,
         measure_ping_pong(
             "eventfd round trip",
-            (&response, &request),
-            (&request, &response),
+            (&response_eventfd, &request_eventfd),
+            (&request_eventfd, &response_eventfd),
             8,
         )?,
         measure_ping_pong(
@@ -136,7 +139,7 @@ fn measure_ping_pong<S: Read + Write + Send>(
     (mut client_input, mut client_output): (S, S),
     (mut server_input, mut server_output): (S, S),
     request_bytes: usize,
-) -> io::Result<Floor> {
+) -> io::Result<OperationCost> {
     const PING: u8 = 1;
     const STOP: u8 = 2;
     std::thread::scope(|scope| {
@@ -188,7 +191,7 @@ fn transfer_file_in_parallel(
     })
 }
 
-fn measure_disk(dir: &Path) -> io::Result<Vec<Floor>> {
+fn measure_disk(dir: &Path) -> io::Result<Vec<OperationCost>> {
     let temporary_file = tempfile::NamedTempFile::new_in(dir)?;
     let flags = OFlags::RDWR | OFlags::DIRECT | OFlags::CLOEXEC;
     let file = File::from(rustix::fs::open(
@@ -202,7 +205,7 @@ fn measure_disk(dir: &Path) -> io::Result<Vec<Floor>> {
             .and_then(|()| file.sync_data())
     };
     let scattered_offset =
-        |count: usize| (count * 7919 * BLOCK_BYTES % (DATA_SET_MIB * MIB)) as u64;
+        |iteration: usize| (iteration * 7919 * BLOCK_BYTES % (DATA_SET_MIB * MIB)) as u64;
     with_aligned_buffer(|buffer| {
         let block = &mut buffer[..BLOCK_BYTES];
         Ok(vec![
@@ -222,7 +225,7 @@ fn measure_disk(dir: &Path) -> io::Result<Vec<Floor>> {
     })
 }
 
-fn measure_memory() -> io::Result<Vec<Floor>> {
+fn measure_memory() -> io::Result<Vec<OperationCost>> {
     let (data, mut copy_destination) = (vec![0x5a_u8; DATA_SET_MIB * MIB], vec![1; MIB]);
     let measure_on_chunks = |name, operation: &mut dyn FnMut(&[u8])| {
         measure_repeatedly(name, |count| {

@@ -7,7 +7,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use tenfour_client::S3;
 use tenfour_daemon::config::{self, Credentials, GatewayFile};
-use tenfour_daemon::connect::cluster_section_of;
+use tenfour_daemon::connect::read_local_cluster_section;
 use tenfour_daemon::hosts::listen_address;
 use tenfour_daemon::local::layout::counter_sockets;
 use tenfour_daemon::report::counters::{self, Counters};
@@ -86,7 +86,7 @@ pub(super) struct BenchGateway {
 }
 
 impl BenchGateway {
-    pub(super) fn find(arguments: &GatewayArguments) -> Result<Self> {
+    pub(super) fn resolve(arguments: &GatewayArguments) -> Result<Self> {
         let mut gateway = match &arguments.data {
             Some(dir) => Self::from_local_cluster(dir, arguments)?,
             None => Self::from_arguments(arguments)?,
@@ -116,7 +116,9 @@ impl BenchGateway {
 
     /// Selects the first gateway of a local cluster.
     fn from_local_cluster(dir: &Path, arguments: &GatewayArguments) -> Result<Self> {
-        cluster_section_of(dir)?.timeout_scale.set_for_process();
+        read_local_cluster_section(dir)?
+            .timeout_scale
+            .set_for_process();
         let gateway_config: GatewayFile = config::read(&dir.join("gateway-1").join("config.toml"))?;
         let rdma_listeners = match gateway_config.rdma_listen.is_empty() {
             true => Vec::new(),
@@ -198,7 +200,7 @@ impl BenchGateway {
     }
 
     /// Creates the bucket if needed, and returns an HTTP client for it.
-    pub(super) async fn ensure_bucket_client(&self) -> Result<S3> {
+    pub(super) async fn create_bucket_and_client(&self) -> Result<S3> {
         let (credentials, ca_bundle) = (&self.credentials, self.ca_bundle.as_deref());
         let (http_endpoint, region) = (&self.http_endpoint, &self.region);
         let client = S3::with_ca_bundle(
@@ -231,7 +233,7 @@ impl BenchGateway {
 
     /// Returns the counters of a local cluster, summed over its gateways. Returns no counters if
     /// the gateway is not part of a local cluster.
-    pub(super) async fn counters(&self) -> Result<Counters> {
+    pub(super) async fn read_counter_totals(&self) -> Result<Counters> {
         match &self.dir {
             Some(dir) => Ok(counters::read_totals(&counter_sockets(dir)?)
                 .await

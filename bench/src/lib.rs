@@ -145,7 +145,7 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    async fn ensure_bucket_client(&self) -> Result<S3> {
+    async fn create_bucket_and_client(&self) -> Result<S3> {
         let (endpoint, keys) = (&self.endpoint, (&self.access_key, &self.secret_key));
         let ca_bundle = self.ca_bundle.as_deref();
         let client = S3::with_ca_bundle(

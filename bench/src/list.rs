@@ -28,12 +28,12 @@ pub struct ListArguments {
 }
 
 pub async fn run(arguments: ListArguments) -> Result<()> {
-    let client = arguments.endpoint.ensure_bucket_client().await?;
+    let client = arguments.endpoint.create_bucket_and_client().await?;
     let prefix_count = arguments.prefixes.max(1);
     let mut stored_key_count = 0;
     let mut rows = Vec::new();
     for key_count in [arguments.keys / 100, arguments.keys / 10, arguments.keys] {
-        store(
+        store_empty_objects(
             &client,
             stored_key_count,
             key_count,
@@ -58,14 +58,14 @@ pub async fn run(arguments: ListArguments) -> Result<()> {
     Ok(())
 }
 
-pub(super) const PREFIX: &str = "list/";
+pub(super) const LIST_KEY_PREFIX: &str = "list/";
 
 fn object_key(number: u64, prefix_count: u64) -> String {
-    format!("{PREFIX}{:03}/{number:09}", number % prefix_count)
+    format!("{LIST_KEY_PREFIX}{:03}/{number:09}", number % prefix_count)
 }
 
 /// Stores an empty object for each key number in `start..end`.
-pub(super) async fn store(
+pub(super) async fn store_empty_objects(
     client: &S3,
     start: u64,
     end: u64,
@@ -105,7 +105,7 @@ async fn measure_listings(
     let mut page_times = Vec::new();
     for _ in 0..LISTING_REPEATS {
         let start_time = Instant::now();
-        let listing = client.list(PREFIX, Some("/"), None).await?;
+        let listing = client.list(LIST_KEY_PREFIX, Some("/"), None).await?;
         delimiter_listing_times.push(start_time.elapsed());
         if listing.prefixes.len() as u64 != prefix_count || !listing.objects.is_empty() {
             bail!(
@@ -116,7 +116,7 @@ async fn measure_listings(
             );
         }
         let start_time = Instant::now();
-        let listing = client.list(PREFIX, None, None).await?;
+        let listing = client.list(LIST_KEY_PREFIX, None, None).await?;
         page_times.push(start_time.elapsed());
         if listing.objects.len() as u64 != stored_key_count.min(1000) {
             bail!(

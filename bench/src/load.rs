@@ -5,7 +5,7 @@
 //! shares the machine with the servers, so the measured rates are lower bounds.
 
 use super::cost::Cost;
-use super::processes::{CpuSeconds, Processes};
+use super::processes::{CpuSecondsByRole, Processes};
 use anyhow::Result;
 use hdrhistogram::Histogram;
 use std::future::Future;
@@ -145,13 +145,13 @@ impl ObjectSet {
     ) -> Result<Duration> {
         let object = |number| (self.key(number), Pattern::new(number, self.size));
         if let Some(batch_size) = self.batch_size {
-            let numbers = (0..batch_size).map(|_| self.next_number(operation));
+            let numbers = (0..batch_size).map(|_| self.next_object_number(operation));
             let objects: Vec<_> = numbers.map(object).collect();
             let start_time = Instant::now();
             client.batch(operation, &objects).await?;
             return Ok(start_time.elapsed());
         }
-        let key_number = self.next_number(operation);
+        let key_number = self.next_object_number(operation);
         let (key, content) = object(key_number);
         if operation == Operation::Put {
             client.prepare(content).await?;
@@ -168,7 +168,7 @@ impl ObjectSet {
         Ok(start_time.elapsed())
     }
 
-    fn next_number(&self, operation: Operation) -> u64 {
+    fn next_object_number(&self, operation: Operation) -> u64 {
         match operation {
             Operation::Put => self.put_count.fetch_add(1, Ordering::Relaxed) % self.key_count,
             Operation::Get => {
@@ -188,10 +188,10 @@ impl ObjectSet {
 pub(super) struct Measurement {
     pub(super) elapsed_seconds: f64,
     pub(super) latency_ns: Histogram<u64>,
-    pub(super) failures: u64,
+    pub(super) failure_count: u64,
     pub(super) first_failure: Option<String>,
     /// CPU time of the servers.
-    pub(super) server_cpu_by_role: CpuSeconds,
+    pub(super) server_cpu_by_role: CpuSecondsByRole,
     /// CPU time of this process, which generates the load.
     pub(super) client_cpu_seconds: f64,
 }
@@ -201,9 +201,9 @@ impl Measurement {
         Ok(Self {
             elapsed_seconds: 0.0,
             latency_ns: Histogram::new(3)?,
-            failures: 0,
+            failure_count: 0,
             first_failure: None,
-            server_cpu_by_role: CpuSeconds::new(),
+            server_cpu_by_role: CpuSecondsByRole::new(),
             client_cpu_seconds: 0.0,
         })
     }
@@ -211,7 +211,7 @@ impl Measurement {
     pub(super) fn merge(&mut self, other: Self) -> Result<()> {
         self.elapsed_seconds += other.elapsed_seconds;
         self.latency_ns.add(other.latency_ns)?;
-        self.failures += other.failures;
+        self.failure_count += other.failure_count;
         self.first_failure = self.first_failure.take().or(other.first_failure);
         other
             .server_cpu_by_role
@@ -223,12 +223,12 @@ impl Measurement {
         Ok(())
     }
 
-    pub(super) fn operations(&self) -> u64 {
+    pub(super) fn successful_operation_count(&self) -> u64 {
         self.latency_ns.len()
     }
 
     pub(super) fn operations_per_second(&self) -> f64 {
-        self.operations() as f64 / self.elapsed_seconds
+        self.successful_operation_count() as f64 / self.elapsed_seconds
     }
 
     pub(super) fn quantile_us(&self, quantile: f64) -> f64 {
@@ -278,7 +278,7 @@ pub(super) async fn run<W: LoadClient>(
     let ((mut measurement, idle_clients), cost) = Cost::measure(processes, run_workers).await?;
     measurement.elapsed_seconds = cost.elapsed_seconds;
     measurement.client_cpu_seconds = cost.client_cpu_seconds;
-    measurement.server_cpu_by_role = cost.cpu_seconds_by_role;
+    measurement.server_cpu_by_role = cost.server_cpu_seconds_by_role;
     Ok((measurement, idle_clients))
 }
 
@@ -289,13 +289,13 @@ async fn run_worker<W: LoadClient>(
     should_continue: impl Fn() -> bool,
 ) -> Result<(W, Measurement)> {
     let mut worker_measurement = Measurement::empty()?;
-    while worker_measurement.failures < FAILURES_MAX && should_continue() {
+    while worker_measurement.failure_count < FAILURES_MAX && should_continue() {
         match objects.timed_request(&mut client, operation).await {
             Ok(elapsed) => worker_measurement
                 .latency_ns
                 .record(elapsed.as_nanos() as u64)?,
             Err(error) => {
-                worker_measurement.failures += 1;
+                worker_measurement.failure_count += 1;
                 worker_measurement
                     .first_failure
                     .get_or_insert_with(|| format!("{} {error:#}", operation.name()));

@@ -21,7 +21,7 @@ use tenfour_report::cluster_status;
 use tenfour_report::space::SpaceUsage;
 use tenfour_report::stripes::all_stripes;
 use tenfour_report::units::ByteSize;
-use tenfour_types::level::SHORTENED_STRIPES;
+use tenfour_types::level::SHORTENED_STRIPES_LEVEL;
 use tenfour_types::{Level, Scaled};
 use tokio::time::sleep;
 
@@ -83,16 +83,20 @@ pub async fn run(arguments: LoneArguments) -> Result<()> {
         LocalCluster::start(&dir.path().join(name), options, false).await
     };
     eprintln!("starting two clusters in {} …", dir.path().display());
-    let full_cluster = start_cluster("full", Level(SHORTENED_STRIPES.0 - 1)).await?;
+    let full_stripe_cluster = start_cluster("full", Level(SHORTENED_STRIPES_LEVEL.0 - 1)).await?;
     let result = match start_cluster("short", Level::NEWEST).await {
-        Ok(short_cluster) => {
-            let result = compare(&arguments, [&full_cluster, &short_cluster]).await;
-            short_cluster.stop().await;
+        Ok(shortened_stripe_cluster) => {
+            let result = compare(
+                &arguments,
+                [&full_stripe_cluster, &shortened_stripe_cluster],
+            )
+            .await;
+            shortened_stripe_cluster.stop().await;
             result
         }
         Err(error) => Err(error),
     };
-    full_cluster.stop().await;
+    full_stripe_cluster.stop().await;
     result
 }
 
@@ -107,7 +111,7 @@ async fn compare(
     let (mut rows, object_count) = (Vec::new(), (arguments.rounds * arguments.objects) as f64);
     for (size_index, size) in arguments.sizes.iter().enumerate() {
         let mut totals = [Totals::default(), Totals::default()];
-        let used_bytes_before = used_bytes(&bench_clusters).await?;
+        let used_bytes_before = used_bytes_per_cluster(&bench_clusters).await?;
         for round in 0..arguments.rounds {
             for (bench_cluster, totals) in bench_clusters.iter().zip(&mut totals) {
                 let objects = (0..arguments.objects).map(|number| {
@@ -121,8 +125,8 @@ async fn compare(
                     .await?;
             }
         }
-        let used_bytes_after = used_bytes(&bench_clusters).await?;
-        let full_cpu_seconds = totals[0].put_cpu_seconds;
+        let used_bytes_after = used_bytes_per_cluster(&bench_clusters).await?;
+        let full_stripe_put_cpu_seconds = totals[0].put_cpu_seconds;
         for (cluster_index, (bench_cluster, totals)) in
             bench_clusters.iter().zip(&totals).enumerate()
         {
@@ -133,7 +137,10 @@ async fn compare(
                 bench_cluster.stripe_shapes(size.0).await?,
                 format!("{:.2}", totals.put_seconds * 1e3 / object_count),
                 format!("{:.0}", totals.put_cpu_seconds * 1e6 / object_count),
-                format!("{:.2}", totals.put_cpu_seconds / full_cpu_seconds),
+                format!(
+                    "{:.2}",
+                    totals.put_cpu_seconds / full_stripe_put_cpu_seconds
+                ),
                 format!("{:.0}", totals.get_cpu_seconds * 1e6 / object_count),
                 format!("{:.1}", disk_bytes as f64 / 1024.0 / object_count),
             ]);
@@ -154,7 +161,7 @@ async fn compare(
     Ok(())
 }
 
-async fn used_bytes(bench_clusters: &[BenchCluster<'_>]) -> Result<Vec<u64>> {
+async fn used_bytes_per_cluster(bench_clusters: &[BenchCluster<'_>]) -> Result<Vec<u64>> {
     sleep(USAGE_REPORT_DELAY.scaled()).await;
     let mut used_bytes = Vec::new();
     for bench_cluster in bench_clusters {

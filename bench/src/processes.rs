@@ -15,7 +15,7 @@ pub const GATEWAY_ROLE: &str = "gateway";
 pub const SERVER_ROLE: &str = "server";
 
 /// CPU seconds by role.
-pub type CpuSeconds = BTreeMap<String, f64>;
+pub type CpuSecondsByRole = BTreeMap<String, f64>;
 
 impl Processes {
     /// Selects the given processes for measurement, all under one role. Their threads are included,
@@ -80,8 +80,8 @@ impl Processes {
 
     /// Returns the CPU time used so far. Fails if a process has exited, since its time would be
     /// missing from the difference between two readings.
-    pub fn cpu_seconds_by_role(&self) -> Result<CpuSeconds> {
-        let mut totals = CpuSeconds::new();
+    pub fn cpu_seconds_by_role(&self) -> Result<CpuSecondsByRole> {
+        let mut totals = CpuSecondsByRole::new();
         for (role, pid) in &self.0 {
             let seconds = cpu_seconds(*pid)
                 .with_context(|| format!("a {role} process exited during the measurement"))?;

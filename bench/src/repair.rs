@@ -24,7 +24,7 @@ use tenfour_daemon::local::cluster::LocalCluster;
 use tenfour_daemon::local::fabric::FabricArguments;
 
 use tenfour_daemon::table;
-use tenfour_daemon::verify::verify_widths;
+use tenfour_daemon::verify::verify_stripes;
 use tenfour_metadata_client::api::cluster::RepairProgress;
 use tenfour_report::cluster_status;
 use tenfour_report::stripes::{all_stripes, count_misplaced_shards};
@@ -72,7 +72,7 @@ struct Measurement {
     time_to_full_redundancy: Duration,
     /// Time from the first cluster map that shows the loss until all shards are in place.
     repair_time: Duration,
-    repair: RepairProgress,
+    repair_totals: RepairProgress,
     cpu_seconds: f64,
 }
 
@@ -151,7 +151,7 @@ async fn measure(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<
     Ok(Measurement {
         time_to_full_redundancy,
         repair_time,
-        repair: repair_progress,
+        repair_totals: repair_progress,
         cpu_seconds,
     })
 }
@@ -198,7 +198,7 @@ async fn wait_for_repair(cluster: &LocalCluster, old_epoch: u64) -> Result<Durat
         // Polling must be cheap, because its CPU time is included in the measurement. `refresh_map`
         // transfers the map only when it has changed.
         let map = cluster.metadata().refresh_map().await?;
-        let is_degraded = map.groups_at_full_width() < map.groups.len();
+        let is_degraded = map.healthy_group_count() < map.groups.len();
         let disk_ids: Vec<_> = map.disks.keys().copied().collect();
         if map.epoch.0 > old_epoch
             && !is_degraded
@@ -244,7 +244,7 @@ async fn verify_shards(arguments: &RepairArguments, cluster: &LocalCluster) -> R
     let gateway =
         start_internal_gateway(&cluster.layout.cluster_section(), arguments.fabric.fabric).await?;
     let rows = all_stripes(cluster.metadata()).await?;
-    let shard_summary = verify_widths(&gateway, &rows).await?;
+    let shard_summary = verify_stripes(&gateway, &rows).await?;
     gateway.shutdown().await;
     if shard_summary.full_width_stripes < shard_summary.stripes || shard_summary.stripes == 0 {
         bail!(
@@ -260,7 +260,7 @@ fn print_and_save_results(arguments: &RepairArguments, measurement: &Measurement
     let Measurement {
         time_to_full_redundancy,
         repair_time,
-        repair,
+        repair_totals: repair,
         cpu_seconds,
     } = measurement;
     let bytes_rebuilt = repair.bytes_rebuilt.max(1) as f64;

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use tenfour_daemon::connect::cluster_section_of;
+use tenfour_daemon::connect::read_local_cluster_section;
 use tenfour_daemon::local::layout::counter_sockets;
 use tenfour_daemon::report::counters::{self, Counters, StageUsage};
 use tenfour_daemon::table;
@@ -69,7 +69,7 @@ pub struct S3Arguments {
     json: Option<PathBuf>,
 }
 
-struct Round {
+struct PhaseResult {
     operation: Operation,
     size: ByteSize,
     concurrency: usize,
@@ -85,15 +85,17 @@ struct Round {
 
 pub async fn run(arguments: S3Arguments) -> Result<()> {
     if let Some(dir) = &arguments.data {
-        cluster_section_of(dir)?.timeout_scale.set_for_process();
+        read_local_cluster_section(dir)?
+            .timeout_scale
+            .set_for_process();
     }
     let processes = match &arguments.data {
         Some(dir) => Processes::from_cluster(dir)?,
         None => Processes::from_pids(&arguments.pids)?,
     };
-    let client = arguments.endpoint.ensure_bucket_client().await?;
+    let client = arguments.endpoint.create_bucket_and_client().await?;
     let duration = Duration::from_secs(arguments.seconds.max(1));
-    let mut rounds = Vec::new();
+    let mut phase_results = Vec::new();
     for size in &arguments.sizes {
         for concurrency in &arguments.concurrency {
             let concurrency = (*concurrency).max(1);
@@ -118,8 +120,12 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
             for (operation, length) in phases {
                 let is_cold = operation == Operation::Get && matches!(length, Length::OnePass);
                 if let Some(dir) = arguments.evict.as_deref().filter(|_| is_cold) {
-                    evict_from_page_cache(dir)
-                        .with_context(|| format!("failed to evict {} from the page cache (--evict)", dir.display()))?;
+                    evict_from_page_cache(dir).with_context(|| {
+                        format!(
+                            "failed to evict {} from the page cache (--evict)",
+                            dir.display()
+                        )
+                    })?;
                 }
                 let counters_before = read_counters(&arguments).await?;
                 let mut context_switches = read_context_switches(&processes);
@@ -137,7 +143,7 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
                 if is_cold {
                     let (warm_up_measurement, _) =
                         run_load(operation, &objects, clients, length, &processes).await?;
-                    measurement.failures += warm_up_measurement.failures;
+                    measurement.failure_count += warm_up_measurement.failure_count;
                     measurement.first_failure = measurement
                         .first_failure
                         .or(warm_up_measurement.first_failure);
@@ -145,10 +151,10 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
                 eprintln!(
                     "{} {size} ×{concurrency}: {} requests in {:.1} s",
                     operation.name(),
-                    measurement.operations(),
+                    measurement.successful_operation_count(),
                     measurement.elapsed_seconds
                 );
-                rounds.push(Round {
+                phase_results.push(PhaseResult {
                     operation,
                     size: *size,
                     concurrency,
@@ -161,15 +167,18 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
             }
         }
     }
-    print_results(&rounds, &processes);
+    print_results(&phase_results, &processes);
     if let Some(path) = &arguments.json {
-        let rows: Vec<Value> = rounds.iter().map(to_json).collect();
+        let rows: Vec<Value> = phase_results.iter().map(to_json).collect();
         let document = json!({ "endpoint": arguments.endpoint.endpoint, "rows": rows, "peak_mib": processes.peak_rss_mib() });
         std::fs::write(path, serde_json::to_vec_pretty(&document)?)
             .with_context(|| format!("failed to write {}", path.display()))?;
     }
-    let failure_count: u64 = rounds.iter().map(|round| round.measurement.failures).sum();
-    match rounds
+    let failure_count: u64 = phase_results
+        .iter()
+        .map(|round| round.measurement.failure_count)
+        .sum();
+    match phase_results
         .iter()
         .find_map(|round| round.measurement.first_failure.as_deref())
     {
@@ -221,7 +230,7 @@ async fn read_counters(arguments: &S3Arguments) -> Result<Counters> {
     }
 }
 
-impl Round {
+impl PhaseResult {
     fn label(&self) -> String {
         let suffix = if self.is_cold { " cold" } else { "" };
         format!("{}{suffix}", self.operation.name())
@@ -235,7 +244,7 @@ impl Round {
         matching_counters.map(|(_, count)| count).sum()
     }
     fn per_operation(&self, total: u64) -> f64 {
-        total as f64 / self.measurement.operations().max(1) as f64
+        total as f64 / self.measurement.successful_operation_count().max(1) as f64
     }
     fn node_requests_per_operation(&self) -> f64 {
         self.per_operation(self.sum_counters(&["_fetched_shards", "_stored_shards"]))
@@ -245,17 +254,17 @@ impl Round {
         self.per_operation(requests.saturating_sub(self.sum_counters(&["shared_lookups"])))
     }
     fn cached_percent(&self) -> f64 {
-        self.sum_counters(&["cache_hit_bytes"]) as f64 * 100.0 / self.bytes().max(1.0)
+        self.sum_counters(&["cache_hit_bytes"]) as f64 * 100.0 / self.transferred_bytes().max(1.0)
     }
-    fn bytes(&self) -> f64 {
-        self.measurement.operations() as f64 * self.size.0 as f64
+    fn transferred_bytes(&self) -> f64 {
+        self.measurement.successful_operation_count() as f64 * self.size.0 as f64
     }
     fn quantile_ms(&self, quantile: f64) -> f64 {
         self.measurement.quantile_us(quantile) / 1e3
     }
 }
 
-fn print_results(rounds: &[Round], processes: &Processes) {
+fn print_results(rounds: &[PhaseResult], processes: &Processes) {
     let has_processes = !processes.is_empty();
     let mut header = vec![
         "operation",
@@ -276,20 +285,20 @@ fn print_results(rounds: &[Round], processes: &Processes) {
             "context switches/op",
         ]);
     }
-    let format_row = |round: &Round| {
+    let format_row = |round: &PhaseResult| {
         let Measurement {
             elapsed_seconds: seconds,
-            failures,
+            failure_count: failures,
             server_cpu_by_role: cpu_seconds_by_role,
             ..
         } = &round.measurement;
-        let operation_count = round.measurement.operations().max(1) as f64;
+        let operation_count = round.measurement.successful_operation_count().max(1) as f64;
         let mut row = vec![
             round.label(),
             round.size.to_string(),
             round.concurrency.to_string(),
             format!("{:.0}", round.measurement.operations_per_second()),
-            format!("{:.1}", round.bytes() / 1e6 / seconds),
+            format!("{:.1}", round.transferred_bytes() / 1e6 / seconds),
             format!("{:.2}", round.quantile_ms(0.5)),
             format!("{:.2}", round.quantile_ms(0.99)),
             format!("{:.2}", round.quantile_ms(0.999)),
@@ -301,7 +310,8 @@ fn print_results(rounds: &[Round], processes: &Processes) {
                 .map(|(role, seconds)| format!("{role} {:.2}", seconds * 1e3 / operation_count));
             row.push(format!(
                 "{:.2}",
-                round.measurement.cpu_seconds() / (round.bytes().max(1.0) / f64::from(1 << 30))
+                round.measurement.cpu_seconds()
+                    / (round.transferred_bytes().max(1.0) / f64::from(1 << 30))
             ));
             row.push(format!(
                 "{:.3}",
@@ -333,7 +343,7 @@ fn print_results(rounds: &[Round], processes: &Processes) {
 
 /// Prints the CPU and wall-clock time of each stage of the gateways' data path, with one row per
 /// phase.
-fn print_stages(rounds: &[Round]) {
+fn print_stages(rounds: &[PhaseResult]) {
     let stage_names: Vec<&str> = rounds
         .iter()
         .flat_map(|round| round.stages.iter().map(|stage| stage.name))
@@ -347,9 +357,11 @@ fn print_stages(rounds: &[Round]) {
     if columns.is_empty() {
         return;
     }
-    println!("\n  gateway CPU seconds per GiB by stage (in parentheses: mean wall-clock ms each time the stage ran):");
-    let format_row = |round: &Round| {
-        let gib = round.bytes().max(1.0) / f64::from(1 << 30);
+    println!(
+        "\n  gateway CPU seconds per GiB by stage (in parentheses: mean wall-clock ms each time the stage ran):"
+    );
+    let format_row = |round: &PhaseResult| {
+        let gib = round.transferred_bytes().max(1.0) / f64::from(1 << 30);
         let format_cell = |name: &&str| {
             let stage = round.stages.iter().find(|stage| stage.name == *name);
             stage.map_or("-".to_owned(), |stage| {
@@ -382,14 +394,14 @@ fn print_stages(rounds: &[Round]) {
     );
 }
 
-fn to_json(round: &Round) -> Value {
+fn to_json(round: &PhaseResult) -> Value {
     let Measurement {
         elapsed_seconds: seconds,
-        failures,
+        failure_count: failures,
         server_cpu_by_role: cpu_seconds_by_role,
         ..
     } = &round.measurement;
-    let operation_count = round.measurement.operations();
+    let operation_count = round.measurement.successful_operation_count();
     json!({
         "operation": round.operation.name(),
         "object_bytes": round.size.0,
@@ -398,11 +410,11 @@ fn to_json(round: &Round) -> Value {
         "operations": operation_count,
         "failures": failures,
         "operations_per_second": round.measurement.operations_per_second(),
-        "mb_per_s": round.bytes() / 1e6 / seconds,
+        "mb_per_s": round.transferred_bytes() / 1e6 / seconds,
         "p50_ms": round.quantile_ms(0.5),
         "p99_ms": round.quantile_ms(0.99),
         "p999_ms": round.quantile_ms(0.999),
-        "cpu_seconds_per_gib": round.measurement.cpu_seconds() / (round.bytes().max(1.0) / f64::from(1 << 30)),
+        "cpu_seconds_per_gib": round.measurement.cpu_seconds() / (round.transferred_bytes().max(1.0) / f64::from(1 << 30)),
         "cpu_ms_per_operation": round.measurement.cpu_seconds() * 1e3 / operation_count.max(1) as f64,
         "cpu_seconds_by_role": cpu_seconds_by_role,
         "client_cpu_seconds": round.measurement.client_cpu_seconds,

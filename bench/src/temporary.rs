@@ -4,10 +4,10 @@ use anyhow::{Context, Result};
 use std::path::Path;
 use tempfile::TempDir;
 use tenfour_daemon::config::defaults;
-use tenfour_daemon::local::addresses::free_addresses;
+use tenfour_daemon::local::addresses::find_free_loopback_addresses;
 use tenfour_daemon::local::console::ConsoleListen;
 use tenfour_daemon::local::fabric::FabricArguments;
-use tenfour_daemon::local::layout::ClusterOptions;
+use tenfour_daemon::local::layout::LocalClusterOptions;
 use tenfour_report::units::{ByteSize, Period};
 
 /// Creates a directory in `parent`, or in the system's temporary directory.
@@ -25,9 +25,12 @@ pub(super) fn directory(parent: Option<&Path>) -> Result<TempDir> {
 }
 
 /// Returns the options for 14 nodes and one gateway, without a cache or metadata backups.
-pub(super) fn cluster_options(fabric: &FabricArguments, etag: &str) -> Result<ClusterOptions> {
-    Ok(ClusterOptions {
-        s3_address: *free_addresses(1, &[])?
+pub(super) fn cluster_options(
+    fabric: &FabricArguments,
+    etag_mode: &str,
+) -> Result<LocalClusterOptions> {
+    Ok(LocalClusterOptions {
+        s3_address: *find_free_loopback_addresses(1, &[])?
             .first()
             .context("failed to find a free TCP port for the temporary cluster")?,
         console: ConsoleListen::Disabled,
@@ -39,7 +42,7 @@ pub(super) fn cluster_options(fabric: &FabricArguments, etag: &str) -> Result<Cl
         region: None,
         domain: None,
         fabric: fabric.clone(),
-        etag: etag.to_owned(),
+        etag: etag_mode.to_owned(),
         codec: "auto".to_owned(),
         credentials: None,
         segment: ByteSize::mib(64),

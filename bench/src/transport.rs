@@ -76,7 +76,7 @@ impl Transport {
     pub(super) fn workers(&self, count: usize) -> Vec<Worker> {
         let new_worker = || match self.client.clone() {
             TransportClient::Http(bucket) => Worker::Http(HttpWorker {
-                bucket,
+                bucket_client: bucket,
                 buffer: BytesMut::new(),
             }),
             TransportClient::Native(client, bucket) => Worker::Native(NativeWorker {
@@ -127,7 +127,7 @@ impl Worker {
 
     pub(super) async fn create_upload(&mut self, key: &str) -> Result<Upload> {
         let id = match self {
-            Self::Http(http) => http.bucket.create_upload(key).await?,
+            Self::Http(http) => http.bucket_client.create_upload(key).await?,
             Self::Native(native) => {
                 native
                     .client
@@ -156,7 +156,7 @@ impl Worker {
     pub(super) async fn complete_upload(&mut self, upload: &Upload) -> Result<()> {
         let Upload { key, id, etags } = upload;
         match self {
-            Self::Http(http) => http.bucket.complete_upload(key, id, etags).await?,
+            Self::Http(http) => http.bucket_client.complete_upload(key, id, etags).await?,
             Self::Native(native) => {
                 let to_named_part = |(number, etag): (u32, &String)| {
                     Some(NamedPart {
@@ -219,7 +219,7 @@ impl LoadClient for Worker {
 }
 
 pub(super) struct HttpWorker {
-    bucket: Box<S3>,
+    bucket_client: Box<S3>,
     buffer: BytesMut,
 }
 
@@ -236,11 +236,11 @@ impl HttpWorker {
         let body = std::mem::take(&mut self.buffer).freeze();
         let result = match part {
             Some((upload_id, number)) => {
-                self.bucket
+                self.bucket_client
                     .upload_part(key, upload_id, number, body.clone())
                     .await
             }
-            None => self.bucket.put(key, body.clone()).await,
+            None => self.bucket_client.put(key, body.clone()).await,
         };
         self.buffer = body.try_into_mut().unwrap_or_default();
         Ok(result?)
@@ -248,7 +248,7 @@ impl HttpWorker {
 
     async fn get(&mut self, key: &str, offset: Option<u64>, bytes: u64) -> Result<&[u8]> {
         let range = offset.map(|start| (start, start + bytes.saturating_sub(1)));
-        let mut body = self.bucket.get(key, range).await?.into_body();
+        let mut body = self.bucket_client.get(key, range).await?.into_body();
         let buffer = self.resize_buffer(bytes)?;
         let mut filled_bytes = 0;
         while let Some(frame) = next_frame(&mut body).await? {

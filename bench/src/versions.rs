@@ -32,7 +32,7 @@ pub struct VersionsArguments {
 }
 
 pub async fn run(arguments: VersionsArguments) -> Result<()> {
-    let client = arguments.endpoint.ensure_bucket_client().await?;
+    let client = arguments.endpoint.create_bucket_and_client().await?;
     client.enable_versioning().await?;
     let (single_version_key, multi_version_key) = (
         format!("versions/one/{}", rand::random::<u32>()),
@@ -43,19 +43,24 @@ pub async fn run(arguments: VersionsArguments) -> Result<()> {
     table::print(&["versions of the key", "GET: ms", "PUT: ms"], &rows);
 
     for _ in 0..arguments.versions_per_key {
-        list::store(&client, 0, arguments.keys, 1, arguments.concurrency.max(1)).await?;
+        list::store_empty_objects(&client, 0, arguments.keys, 1, arguments.concurrency.max(1))
+            .await?;
     }
     let (mut key_page_latencies, mut version_page_latencies) = (Vec::new(), Vec::new());
     for _ in 0..SAMPLE_COUNT {
         let started_at = Instant::now();
-        let key_count = client.list(list::PREFIX, None, None).await?.objects.len();
+        let key_count = client
+            .list(list::LIST_KEY_PREFIX, None, None)
+            .await?
+            .objects
+            .len();
         key_page_latencies.push(started_at.elapsed());
         ensure!(
             key_count == PAGE_KEYS.min(arguments.keys as usize),
             "the listing page has an unexpected size: {key_count} keys"
         );
         let started_at = Instant::now();
-        let version_count = client.list_versions(list::PREFIX).await?;
+        let version_count = client.list_versions(list::LIST_KEY_PREFIX).await?;
         version_page_latencies.push(started_at.elapsed());
         ensure!(
             version_count >= PAGE_KEYS.min(arguments.keys as usize),

@@ -6,7 +6,9 @@
 //! measured as clients see them.
 
 use crate::checks::convergence;
-use crate::cluster::{BACKUP_INTERVAL, Cluster, ClusterOptions, KEYS, META_REPLICA_COUNT};
+use crate::cluster::{
+    BACKUP_INTERVAL, Cluster, ClusterOptions, META_REPLICA_COUNT, ROOT_CREDENTIALS,
+};
 use crate::faults;
 use crate::load::endpoint::BUCKET;
 use crate::run::resolve_binary;
@@ -17,7 +19,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use std::path::PathBuf;
 use std::time::Duration;
 use tenfour_client::{Pattern, S3};
-use tenfour_daemon::connect::{cluster_section_of, connect};
+use tenfour_daemon::connect::{connect, read_local_cluster_section};
 use tenfour_types::MetaGroupId;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -63,19 +65,19 @@ struct Measurement {
 pub async fn run(arguments: BoundsArguments) -> Result<usize> {
     let dir = tempfile::tempdir()?;
     let options = ClusterOptions {
-        program: resolve_binary(arguments.tenfour.as_deref())?,
-        nodes: NODE_COUNT,
-        gateways: GATEWAY_COUNT,
+        tenfour_binary: resolve_binary(arguments.tenfour.as_deref())?,
+        node_count: NODE_COUNT,
+        gateway_count: GATEWAY_COUNT,
         is_isolated: false,
         // Cached reads would hide the effect of a dead node.
-        cache: false,
+        is_cache_enabled: false,
         lifecycle_day: None,
         encrypt: false,
         backup_interval: BACKUP_INTERVAL,
         is_plaintext: false,
     };
     let mut cluster = Cluster::start(dir.path(), &options).await?;
-    let result = measure(&cluster, arguments.objects).await;
+    let result = run_measurements(&cluster, arguments.objects).await;
     cluster.stop().await?;
     let measurements = result?;
     println!("\n{:<58}{:>12}{:>12}", "", "measured", "limit");
@@ -99,11 +101,19 @@ pub async fn run(arguments: BoundsArguments) -> Result<usize> {
         .count())
 }
 
-async fn measure(cluster: &Cluster, object_count: u64) -> Result<Vec<Measurement>> {
+async fn run_measurements(cluster: &Cluster, object_count: u64) -> Result<Vec<Measurement>> {
     let clients: Vec<S3> = cluster
         .http_endpoints
         .iter()
-        .map(|address| S3::new(address, "us-east-1", BUCKET, KEYS.0, KEYS.1))
+        .map(|address| {
+            S3::new(
+                address,
+                "us-east-1",
+                BUCKET,
+                ROOT_CREDENTIALS.0,
+                ROOT_CREDENTIALS.1,
+            )
+        })
         .collect::<Result<_, _>>()?;
     clients
         .first()
@@ -231,7 +241,7 @@ async fn measure_get_p99_with_dead_node(
 /// Kills the leader of the first metadata group that stores objects, and returns the seconds until
 /// the cluster serves requests again.
 async fn measure_leader_failover(cluster: &Cluster, clients: &[S3]) -> Result<f64> {
-    let metadata = connect(&cluster_section_of(&cluster.dir)?).await?;
+    let metadata = connect(&read_local_cluster_section(&cluster.dir)?).await?;
     let status = metadata.status().await?;
     let group = metadata
         .index_groups()
@@ -264,8 +274,8 @@ async fn measure_wiped_node_repair(cluster: &Cluster) -> Result<f64> {
     );
     faults::wipe(&cluster.dir.join("node-07").join("target"))?;
     // Wait until the loss is detected; before that, the cluster looks healthy.
-    let metadata = connect(&cluster_section_of(&cluster.dir)?).await?;
-    while metadata.refresh_map().await?.groups_at_full_width() == metadata.map().groups.len() {
+    let metadata = connect(&read_local_cluster_section(&cluster.dir)?).await?;
+    while metadata.refresh_map().await?.healthy_group_count() == metadata.map().groups.len() {
         if started_at.elapsed() > WAIT_TIMEOUT {
             bail!("timed out waiting for the cluster to detect the wiped node");
         }

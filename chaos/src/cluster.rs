@@ -5,9 +5,9 @@
 //! stops no matter how the harness exits.
 //!
 //! Each process is started by a launcher script. The script enters the process's network namespace
-//! and applies the environment variable set by [`Cluster::set_next_env`].
+//! and applies the environment variable set by [`Cluster::set_env_for_next_start`].
 
-use crate::net::Network;
+use crate::net::TestNetwork;
 use crate::schedule::SMALL_DISK_NODE_COUNT;
 use anyhow::{Context, Result, bail};
 use std::collections::BTreeMap;
@@ -25,7 +25,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(90);
 /// and each role gets 30 s.
 const STOP_TIMEOUT: Duration = Duration::from_secs(120);
 /// Access key and secret key of the root user.
-pub const KEYS: (&str, &str) = ("chaos-harness", "chaos-harness-secret");
+pub const ROOT_CREDENTIALS: (&str, &str) = ("chaos-harness", "chaos-harness-secret");
 /// Process roles, as named on the command line.
 const ROLES: [&str; 3] = ["meta", "node", "gateway"];
 /// Capacity of the small disks that some nodes get, so that a fault can fill them. The disks are
@@ -39,14 +39,14 @@ pub const META_REPLICA_COUNT: u32 = 3;
 
 #[derive(Clone, Debug)]
 pub struct ClusterOptions {
-    pub program: PathBuf,
-    pub nodes: u32,
-    pub gateways: u16,
+    pub tenfour_binary: PathBuf,
+    pub node_count: u32,
+    pub gateway_count: u16,
     /// Whether each process gets its own network namespace, and some nodes get small disks. This is
     /// needed for partitions and full disks, and requires the harness to run in its own namespaces.
     pub is_isolated: bool,
     /// Whether the gateways' read cache is enabled.
-    pub cache: bool,
+    pub is_cache_enabled: bool,
     /// Shortened length of a day for lifecycle rules; `None` keeps 24 hours.
     pub lifecycle_day: Option<Duration>,
     /// Whether gateways encrypt all objects.
@@ -61,10 +61,10 @@ impl ClusterOptions {
     /// Returns the names of all processes.
     pub fn process_names(&self) -> Vec<String> {
         let replica_names = (1..=META_REPLICA_COUNT).map(|number| format!("meta-{number}"));
-        let nodes = (1..=self.nodes).map(|number| format!("node-{number:02}"));
+        let nodes = (1..=self.node_count).map(|number| format!("node-{number:02}"));
         replica_names
             .chain(nodes)
-            .chain((1..=self.gateways).map(|number| format!("gateway-{number}")))
+            .chain((1..=self.gateway_count).map(|number| format!("gateway-{number}")))
             .collect()
     }
 }
@@ -85,9 +85,9 @@ pub struct Cluster {
     /// Names of all processes.
     pub process_names: Vec<String>,
     /// The network used to inject partitions; `None` unless the cluster is isolated.
-    pub network: Option<Network>,
+    pub network: Option<TestNetwork>,
     /// Holds one shell script per process, which the launcher sources at that process's next start.
-    next_start_dir: PathBuf,
+    next_start_scripts_dir: PathBuf,
     log_path: PathBuf,
     child: Child,
     /// Kept open because `tenfour up` keeps writing to its standard output.
@@ -107,11 +107,11 @@ impl Cluster {
         let all_process_names = options.process_names();
         let network = options
             .is_isolated
-            .then(|| Network::create(&all_process_names))
+            .then(|| TestNetwork::create(&all_process_names))
             .transpose()?;
-        let s3_port = first_free_port(2 * options.gateways)?;
-        let rdma_port = s3_port + options.gateways;
-        let mut command = Command::new(&options.program);
+        let s3_port = first_free_port(2 * options.gateway_count)?;
+        let rdma_port = s3_port + options.gateway_count;
+        let mut command = Command::new(&options.tenfour_binary);
         command.args([
             "up",
             "--end-with-stdin",
@@ -124,9 +124,9 @@ impl Cluster {
             .arg(&data_dir)
             .args([
                 "--nodes",
-                &options.nodes.to_string(),
+                &options.node_count.to_string(),
                 "--gateways",
-                &options.gateways.to_string(),
+                &options.gateway_count.to_string(),
             ]);
         if let Some(day) = options.lifecycle_day {
             command.args(["--lifecycle-day", &format!("{}s", day.as_secs())]);
@@ -139,7 +139,14 @@ impl Cluster {
         }
         // Set the cache size explicitly: its default depends on the machine, but the `resources`
         // module checks a fixed memory limit.
-        command.args(["--cache", if options.cache { "256MiB" } else { "0" }]);
+        command.args([
+            "--cache",
+            if options.is_cache_enabled {
+                "256MiB"
+            } else {
+                "0"
+            },
+        ]);
         let bind_address = if network.is_some() {
             "0.0.0.0"
         } else {
@@ -157,23 +164,26 @@ impl Cluster {
                 "--fabric",
                 "tcp",
                 "--node-addresses",
-                &network.addresses("node"),
+                &network.address_list_for_role("node"),
             ]);
-            command.args(["--metadata-addresses", &network.addresses("meta")]);
+            command.args([
+                "--metadata-addresses",
+                &network.address_list_for_role("meta"),
+            ]);
         }
         let mut child = command
             .env(
                 "TENFOUR_LAUNCHER",
                 write_launcher(&dir, &next_start_dir, options)?,
             )
-            .env("TENFOUR_ACCESS_KEY", KEYS.0)
-            .env("TENFOUR_SECRET_KEY", KEYS.1)
+            .env("TENFOUR_ACCESS_KEY", ROOT_CREDENTIALS.0)
+            .env("TENFOUR_SECRET_KEY", ROOT_CREDENTIALS.1)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(std::fs::File::create(&log_path)?)
             .kill_on_drop(true)
             .spawn()
-            .with_context(|| format!("failed to start {}", options.program.display()))?;
+            .with_context(|| format!("failed to start {}", options.tenfour_binary.display()))?;
         let mut stdout = BufReader::new(
             child
                 .stdout
@@ -232,7 +242,7 @@ impl Cluster {
             shm_endpoints,
             process_names: all_process_names,
             network,
-            next_start_dir,
+            next_start_scripts_dir: next_start_dir,
             log_path,
             child,
             _stdout: stdout,
@@ -258,9 +268,9 @@ impl Cluster {
     }
 
     /// Sets an environment variable that applies only to the next start of `process`.
-    pub fn set_next_env(&self, process: &str, variable: &str, value: &str) -> Result<()> {
+    pub fn set_env_for_next_start(&self, process: &str, variable: &str, value: &str) -> Result<()> {
         Ok(std::fs::write(
-            self.next_start_dir.join(process),
+            self.next_start_scripts_dir.join(process),
             format!("export {variable}='{value}'\n"),
         )?)
     }
@@ -268,7 +278,7 @@ impl Cluster {
     /// Prevents a process from restarting after it exits, until `allow_restart` is called.
     pub fn block_restart(&self, process: &str) -> Result<()> {
         Ok(std::fs::write(
-            self.next_start_dir.join(format!("{process}.hold")),
+            self.next_start_scripts_dir.join(format!("{process}.hold")),
             "",
         )?)
     }
@@ -276,7 +286,7 @@ impl Cluster {
     /// Allows a process that `block_restart` blocked to restart.
     pub fn allow_restart(&self, process: &str) -> Result<()> {
         Ok(std::fs::remove_file(
-            self.next_start_dir.join(format!("{process}.hold")),
+            self.next_start_scripts_dir.join(format!("{process}.hold")),
         )?)
     }
 
@@ -335,8 +345,9 @@ fn write_launcher(dir: &Path, next_start_dir: &Path, options: &ClusterOptions) -
     } else {
         ""
     };
-    let first_small_disk_node = options.nodes + 1 - SMALL_DISK_NODE_COUNT.min(options.nodes);
-    let small_disk_nodes: Vec<String> = (first_small_disk_node..=options.nodes)
+    let first_small_disk_node =
+        options.node_count + 1 - SMALL_DISK_NODE_COUNT.min(options.node_count);
+    let small_disk_nodes: Vec<String> = (first_small_disk_node..=options.node_count)
         .map(|number| format!("node-{number:02}"))
         .collect();
     let mount_script = if options.is_isolated {

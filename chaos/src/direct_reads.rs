@@ -5,8 +5,8 @@
 //! the `tcp` transport, each process has its own network namespace, whose byte counters show how
 //! much data passes through a gateway.
 
-use crate::cluster::{Cluster, ClusterOptions, KEYS};
-use crate::load::direct::{content, put_objects};
+use crate::cluster::{Cluster, ClusterOptions, ROOT_CREDENTIALS};
+use crate::load::direct::{object_content, put_objects};
 use crate::run::{remove_data, resolve_binary};
 use anyhow::{Context, Result, ensure};
 use futures::future::try_join_all;
@@ -30,11 +30,11 @@ const WARM_UP_READS: u64 = 4;
 /// The hypothetical cluster to which `print_model` extrapolates: its number of hosts, and the speed
 /// of each host's network port in bytes per second.
 const MODEL_HOSTS: f64 = 14.0;
-const MODEL_PORT_RATE: f64 = 400e9 / 8.0;
+const MODEL_PORT_BYTES_PER_SECOND: f64 = 400e9 / 8.0;
 const GIB: f64 = (1u64 << 30) as f64;
 const RESTART_TIMEOUT: Duration = Duration::from_secs(30);
 /// The benchmark cases of one round: name, index of the gateway, and number of client processes.
-const RUNS: [(&str, usize, usize); 3] = [
+const BENCHMARK_CASES: [(&str, usize, usize); 3] = [
     ("through the gateway", 1, 1),
     ("direct", 0, 1),
     ("direct, 8 clients", 0, 8),
@@ -66,43 +66,49 @@ pub struct ClientArguments {
 
 /// The results of one benchmark case, summed over all rounds.
 #[derive(Clone, Copy, Default)]
-struct Totals {
+struct CaseTotals {
     bytes: f64,
     seconds: f64,
-    usage: Usage,
+    usage: ResourceUsage,
 }
 
 #[derive(Clone, Copy, Default)]
-struct Usage {
-    gateway_cpu: f64,
-    node_cpu: f64,
-    client_cpu: f64,
+struct ResourceUsage {
+    gateway_cpu_seconds: f64,
+    node_cpu_seconds: f64,
+    client_cpu_seconds: f64,
     /// CPU seconds of all processes, including the metadata replicas.
-    total_cpu: f64,
+    total_cpu_seconds: f64,
     /// Bytes received and sent on the gateway's network interface.
-    link_bytes: f64,
+    gateway_network_bytes: f64,
 }
 
-impl Usage {
+impl ResourceUsage {
     /// Adds the cumulative usage of the processes, multiplied by `sign`. To measure a run, call
     /// this with -1 before it and with 1 after it.
-    fn add(&mut self, sign: f64, cluster: &Cluster, gateway: &str, clients: &[u32]) -> Result<()> {
+    fn add(
+        &mut self,
+        sign: f64,
+        cluster: &Cluster,
+        gateway: &str,
+        client_pids: &[u32],
+    ) -> Result<()> {
         for (name, pid) in cluster.pids() {
             let cpu = sign * cpu_seconds(pid as u32)?;
-            self.total_cpu += cpu;
+            self.total_cpu_seconds += cpu;
             if name == gateway {
-                self.gateway_cpu += cpu;
+                self.gateway_cpu_seconds += cpu;
                 if cluster.network.is_some() {
-                    self.link_bytes += sign * link_bytes(pid as u32)?;
+                    self.gateway_network_bytes += sign * network_interface_bytes(pid as u32)?;
                 }
             } else if name.starts_with("node") {
-                self.node_cpu += cpu;
+                self.node_cpu_seconds += cpu;
             }
         }
-        for pid in clients {
+        for pid in client_pids {
             let cpu = sign * cpu_seconds(*pid)?;
-            self.total_cpu += cpu;
-            self.client_cpu += cpu;
+            self.total_cpu_seconds += cpu;
+            self.client_cpu_seconds += cpu;
         }
         Ok(())
     }
@@ -119,11 +125,11 @@ pub async fn run(
     for transport in &arguments.transports {
         let dir = tempfile::tempdir()?;
         let options = ClusterOptions {
-            program: resolve_binary(arguments.tenfour.as_deref())?,
-            nodes: 14,
-            gateways: 2,
+            tenfour_binary: resolve_binary(arguments.tenfour.as_deref())?,
+            node_count: 14,
+            gateway_count: 2,
             is_isolated: transport == "tcp",
-            cache: false,
+            is_cache_enabled: false,
             lifecycle_day: None,
             encrypt: false,
             backup_interval: "0s",
@@ -144,7 +150,7 @@ async fn measure(
     cluster: &Cluster,
     transport: &str,
     arguments: &DirectReadsArguments,
-) -> Result<[Totals; 3]> {
+) -> Result<[CaseTotals; 3]> {
     let endpoints = match transport {
         "tcp" => &cluster.tcp_endpoints,
         _ => &cluster.shm_endpoints,
@@ -154,9 +160,11 @@ async fn measure(
     client.create_bucket(BUCKET).await?;
     put_objects(&client, BUCKET, OBJECT_COUNT, OBJECT_BYTES).await?;
     drop(client);
-    let mut totals = [Totals::default(); 3];
+    let mut totals = [CaseTotals::default(); 3];
     for _ in 0..arguments.rounds {
-        for ((_, gateway_index, client_count), totals) in RUNS.into_iter().zip(&mut totals) {
+        for ((_, gateway_index, client_count), totals) in
+            BENCHMARK_CASES.into_iter().zip(&mut totals)
+        {
             let gateway = format!("gateway-{}", gateway_index + 1);
             let clients = (&*endpoints[gateway_index], client_count);
             run_clients(cluster, &gateway, clients, arguments.seconds, totals).await?;
@@ -190,7 +198,7 @@ async fn run_clients(
     gateway: &str,
     (endpoint, client_count): (&str, usize),
     seconds: u64,
-    totals: &mut Totals,
+    totals: &mut CaseTotals,
 ) -> Result<()> {
     let (mut children, mut pids, mut pipes) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..client_count {
@@ -207,7 +215,10 @@ async fn run_clients(
         children.push(child);
     }
     for (_, lines) in &mut pipes {
-        lines.next_line().await?.context("a client process exited before it finished warming up")?;
+        lines
+            .next_line()
+            .await?
+            .context("a client process exited before it finished warming up")?;
     }
     totals.usage.add(-1.0, cluster, gateway, &pids)?;
     let started_at = Instant::now();
@@ -215,7 +226,10 @@ async fn run_clients(
         stdin.write_all(b"\n").await?;
     }
     for (_, lines) in &mut pipes {
-        let line = lines.next_line().await?.context("a client process exited without reporting its result")?;
+        let line = lines
+            .next_line()
+            .await?
+            .context("a client process exited without reporting its result")?;
         totals.bytes += line.parse::<f64>()?;
     }
     totals.seconds += started_at.elapsed().as_secs_f64();
@@ -226,42 +240,42 @@ async fn run_clients(
     Ok(())
 }
 
-fn print_table(transport: &str, totals: &[Totals; 3]) {
-    let per_gib = |run: &Totals, cpu_seconds: f64| cpu_seconds * GIB / run.bytes;
-    let rate = |run: &Totals| run.bytes / run.seconds / 1e6;
-    let link_share = |run: &Totals| match transport {
-        "tcp" => format!("{:.4}", run.usage.link_bytes / run.bytes),
+fn print_table(transport: &str, totals: &[CaseTotals; 3]) {
+    let per_gib = |run: &CaseTotals, cpu_seconds: f64| cpu_seconds * GIB / run.bytes;
+    let rate = |run: &CaseTotals| run.bytes / run.seconds / 1e6;
+    let network_bytes_per_byte_read = |run: &CaseTotals| match transport {
+        "tcp" => format!("{:.4}", run.usage.gateway_network_bytes / run.bytes),
         _ => "–".to_owned(),
     };
     println!(
         "| GET 64 MiB over `{transport}` | MB/s | gateway, CPU s/GiB | nodes | clients | all \
          processes | bytes on the gateway's link per byte read |\n|---|---:|---:|---:|---:|---:|---:|"
     );
-    for ((name, ..), run) in RUNS.iter().zip(totals) {
+    for ((name, ..), run) in BENCHMARK_CASES.iter().zip(totals) {
         let usage = run.usage;
         let [gateway, nodes, clients, all] = [
-            usage.gateway_cpu,
-            usage.node_cpu,
-            usage.client_cpu,
-            usage.total_cpu,
+            usage.gateway_cpu_seconds,
+            usage.node_cpu_seconds,
+            usage.client_cpu_seconds,
+            usage.total_cpu_seconds,
         ]
         .map(|cpu_seconds| per_gib(run, cpu_seconds));
         println!(
             "| {name} | {:.0} | {gateway:.3} | {nodes:.3} | {clients:.3} | {all:.3} | {} |",
             rate(run),
-            link_share(run)
+            network_bytes_per_byte_read(run)
         );
     }
     let [proxied, direct, eight_clients] = totals;
-    let cpu_ratio = |select: fn(&Usage) -> f64| {
+    let cpu_ratio = |select: fn(&ResourceUsage) -> f64| {
         per_gib(direct, select(&direct.usage)) / per_gib(proxied, select(&proxied.usage))
     };
     println!(
         "\ndirect, relative to reads through the gateway: gateway CPU {:.2} (aim: at most 0.2), CPU \
          of all processes {:.2} (aim: at most 0.75)\n8 clients, relative to one: rate {:.2} (aim: \
          at least 1)\n",
-        cpu_ratio(|usage| usage.gateway_cpu),
-        cpu_ratio(|usage| usage.total_cpu),
+        cpu_ratio(|usage| usage.gateway_cpu_seconds),
+        cpu_ratio(|usage| usage.total_cpu_seconds),
         rate(eight_clients) / rate(direct)
     );
 }
@@ -269,7 +283,7 @@ fn print_table(transport: &str, totals: &[Totals; 3]) {
 /// Prints an extrapolation to `MODEL_HOSTS` hosts, each with one node, one gateway and one network
 /// port: the read throughput to external clients if only the ports limit it, and the CPU cores that
 /// this needs at the measured CPU time per byte.
-fn print_model(transport: &str, [proxied, direct, _]: &[Totals; 3]) {
+fn print_model(transport: &str, [proxied, direct, _]: &[CaseTotals; 3]) {
     println!(
         "| model: {MODEL_HOSTS} hosts with 400G ports, CPU as over `{transport}` | GB/s | gateway, \
          cores per host | node | cores of all hosts |\n|---|---:|---:|---:|---:|"
@@ -278,11 +292,11 @@ fn print_model(transport: &str, [proxied, direct, _]: &[Totals; 3]) {
     // both are on the same host.
     let proxied_port_crossings = 2.0 - 1.0 / MODEL_HOSTS;
     for (name, run, port_crossings) in [
-        (RUNS[0].0, proxied, proxied_port_crossings),
-        (RUNS[1].0, direct, 1.0),
+        (BENCHMARK_CASES[0].0, proxied, proxied_port_crossings),
+        (BENCHMARK_CASES[1].0, direct, 1.0),
     ] {
-        let host_rate = MODEL_PORT_RATE / port_crossings;
-        let [gateway, node] = [run.usage.gateway_cpu, run.usage.node_cpu]
+        let host_rate = MODEL_PORT_BYTES_PER_SECOND / port_crossings;
+        let [gateway, node] = [run.usage.gateway_cpu_seconds, run.usage.node_cpu_seconds]
             .map(|cpu_seconds| cpu_seconds / run.bytes * host_rate);
         println!(
             "| {name} | {:.0} | {gateway:.1} | {node:.1} | {:.0} |",
@@ -304,9 +318,11 @@ fn cpu_seconds(pid: u32) -> Result<f64> {
 }
 
 /// Returns the total bytes received and sent on `eth0` in a process's network namespace.
-fn link_bytes(pid: u32) -> Result<f64> {
+fn network_interface_bytes(pid: u32) -> Result<f64> {
     let devices = std::fs::read_to_string(format!("/proc/{pid}/net/dev"))?;
-    let (_, counters) = devices.split_once("eth0:").context("the process's network namespace has no interface eth0")?;
+    let (_, counters) = devices
+        .split_once("eth0:")
+        .context("the process's network namespace has no interface eth0")?;
     let byte_counters = counters.split_whitespace().step_by(8).take(2);
     Ok(byte_counters
         .map(str::parse::<f64>)
@@ -314,7 +330,7 @@ fn link_bytes(pid: u32) -> Result<f64> {
 }
 
 async fn connect(endpoint: &str) -> Result<Client> {
-    let mut config = ClientConfig::new(KEYS.0, KEYS.1);
+    let mut config = ClientConfig::new(ROOT_CREDENTIALS.0, ROOT_CREDENTIALS.1);
     config.endpoints = vec![endpoint.parse()?];
     config.encryption = WireEncryption::Never;
     config.pool_bytes = GETS_IN_FLIGHT as usize * OBJECT_BYTES;
@@ -336,7 +352,7 @@ pub async fn run_client(arguments: ClientArguments) -> Result<usize> {
     let warm_ups = (0..GETS_IN_FLIGHT).map(|stream| async move {
         let mut buffer = read(stream, client.buffer(OBJECT_BYTES).await?).await?;
         ensure!(
-            content(stream, OBJECT_BYTES).matches(0, &buffer),
+            object_content(stream, OBJECT_BYTES).matches(0, &buffer),
             "a read returned wrong data"
         );
         for read_count in 1..WARM_UP_READS {

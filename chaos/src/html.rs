@@ -34,18 +34,18 @@ pub fn render_page(run: &RunReport) -> String {
          process. Yellow bar: pause. Blue bar: partition. Black bar: slow node or \
          full disk. Tick: kill. Ring: wiped directory or corrupted files. Hover over a \
          mark for details.</p>{}<pre>{}</pre></html>\n",
-        colour_for_kind("read"),
-        colour_for_kind("write"),
-        colour_for_kind("failed"),
-        colour_for_kind("unknown"),
-        colour_for_kind("wrong"),
+        colour_for_operation_kind("read"),
+        colour_for_operation_kind("write"),
+        colour_for_operation_kind("failed"),
+        colour_for_operation_kind("unknown"),
+        colour_for_operation_kind("wrong"),
         render_timeline(run),
         escape_html(&run.render_text()),
         seed = run.seed,
     )
 }
 
-fn colour_for_kind(kind: &str) -> &'static str {
+fn colour_for_operation_kind(kind: &str) -> &'static str {
     match kind {
         "read" => "#4a7fb5",
         "write" => "#3a9a6a",
@@ -186,7 +186,7 @@ fn draw_marker(svg: &mut String, record: &Record, x: f64) {
         "ok" | "refused" => "read",
         failure_kind => failure_kind,
     };
-    let colour = colour_for_kind(kind);
+    let colour = colour_for_operation_kind(kind);
     if matches!(kind, "read" | "write") {
         let _ = write!(
             svg,

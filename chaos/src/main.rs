@@ -52,7 +52,7 @@ fn main() -> ExitCode {
     let namespace_error = match &command {
         Command::Run(run_arguments)
             if run_arguments
-                .kinds()
+                .fault_kinds()
                 .is_ok_and(|kinds| kinds.iter().any(|kind| kind.needs_namespaces())) =>
         {
             net::enter_namespaces().err()

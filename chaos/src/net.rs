@@ -57,7 +57,7 @@ pub fn enter_namespaces() -> Result<()> {
     Err(error).context("failed to run unshare")
 }
 
-pub struct Network {
+pub struct TestNetwork {
     addresses_by_process: Vec<(String, Ipv4Addr)>,
 }
 
@@ -68,7 +68,7 @@ pub struct Partition {
     rule_count: usize,
 }
 
-impl Network {
+impl TestNetwork {
     /// Creates a network for the named processes. The harness must be running in its own
     /// namespaces.
     pub fn create(process_names: &[String]) -> Result<Self> {
@@ -114,7 +114,7 @@ impl Network {
     }
 
     /// Returns the addresses of all processes with this role, in order and separated by commas.
-    pub fn addresses(&self, role: &str) -> String {
+    pub fn address_list_for_role(&self, role: &str) -> String {
         let role_entries = self
             .addresses_by_process
             .iter()
@@ -125,15 +125,19 @@ impl Network {
             .join(",")
     }
 
-    /// Starts dropping traffic for each (source process, destination process) pair in `links`.
+    /// Starts dropping traffic for each (source process, destination process) pair in `blocked_pairs`.
     /// `partition_id` distinguishes concurrent partitions.
-    pub fn start_partition(&self, partition_id: u16, links: &[(&str, &str)]) -> Result<Partition> {
+    pub fn start_partition(
+        &self,
+        partition_id: u16,
+        blocked_pairs: &[(&str, &str)],
+    ) -> Result<Partition> {
         let partition = Partition {
             rule_priority: 1000 + u32::from(partition_id),
-            rule_count: links.len(),
+            rule_count: blocked_pairs.len(),
         };
         let mut rules = String::new();
-        for (source, destination) in links {
+        for (source, destination) in blocked_pairs {
             let destination_address = self.address(destination).with_context(|| {
                 format!(
                     "cannot partition {destination}: the process has no address in the test network"

@@ -2,7 +2,7 @@
 
 use crate::checks::Violation;
 use crate::checks::disks::DiskReport;
-use crate::checks::health::Sample;
+use crate::checks::health::HealthSample;
 use crate::faults::InjectedFault;
 use crate::load::history::Record;
 use crate::resources::Usage;
@@ -24,12 +24,12 @@ pub struct RunReport {
     /// Number of successful reads in the final pass over all keys and endpoints.
     pub final_read_count: usize,
     /// The cluster's reported health, sampled during the load.
-    pub health_samples: Vec<Sample>,
+    pub health_samples: Vec<HealthSample>,
     /// Processes that were stopped at the end of the run, to verify that the cluster tolerates as
     /// many failures as its health report claims.
     pub processes_stopped_in_tolerance_check: Vec<String>,
     /// Resource usage of each process at the end.
-    pub usage: BTreeMap<String, Usage>,
+    pub final_usage_by_process: BTreeMap<String, Usage>,
     /// Number of unauthorized requests that were correctly rejected.
     pub rejected_requests: usize,
     /// Number of uploads that clients aborted partway through the body.
@@ -173,13 +173,13 @@ impl RunReport {
             self.processes_stopped_in_tolerance_check
         );
         let max_memory_mib = self
-            .usage
+            .final_usage_by_process
             .values()
             .map(|usage| usage.memory_kib >> 10)
             .max()
             .unwrap_or(0);
         let max_descriptors = self
-            .usage
+            .final_usage_by_process
             .values()
             .map(|usage| usage.descriptors)
             .max()

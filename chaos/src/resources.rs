@@ -7,7 +7,7 @@ use crate::schedule::FaultKind;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::fs::DirEntry;
-use tenfour_types::native::login::day_number;
+use tenfour_types::native::login::parse_date_to_epoch_days;
 
 /// Maximum growth of a process's file descriptor count during the run. Restarted processes are not
 /// checked.
@@ -138,7 +138,7 @@ fn unexplained_exits(
     let mentions_victim =
         |line: &str, fault: &InjectedFault| line.contains(&format!("process=\"{}\"", fault.victim));
     let is_explained = |line: &String| {
-        let is_at_crash_point = line.contains("TENFOUR_STOP_AT")
+        let exited_at_failpoint = line.contains("TENFOUR_STOP_AT")
             && faults_of_kind(&[FaultKind::StopGateway]).any(|fault| mentions_victim(line, fault));
         // A wipe fault explains an exit: a server exits when its data directory is removed, and
         // restarts with empty state.
@@ -148,7 +148,7 @@ fn unexplained_exits(
             elapsed_us.is_some_and(|elapsed_us| elapsed_us < WIPE_EXIT_TIMEOUT_US)
         };
         let mut wipe_faults = faults_of_kind(&[FaultKind::WipeNode, FaultKind::WipeMeta]);
-        is_at_crash_point
+        exited_at_failpoint
             || wipe_faults.any(|fault| mentions_victim(line, fault) && exited_soon_after(fault))
     };
     let (sigkill_exits, other_exits): (Vec<&String>, Vec<&String>) = exit_log_lines
@@ -173,7 +173,7 @@ fn unexplained_exits(
 fn parse_log_timestamp(line: &str) -> Option<u64> {
     let (date, time) = line.split_once('Z')?.0.split_once('T')?;
     let (time, micros) = time.split_once('.')?;
-    let days = u64::try_from(day_number(&date.replace('-', ""))?).ok()?;
+    let days = u64::try_from(parse_date_to_epoch_days(&date.replace('-', ""))?).ok()?;
     let seconds = time
         .split(':')
         .try_fold(0, |sum, part| Some(sum * 60 + part.parse::<u64>().ok()?))?;
@@ -205,24 +205,24 @@ mod tests {
                  reason=\"{status}\""
             )
         };
-        let exit_line = |status: &str| exit_line_at("20T23:59:30", status);
+        let exit_line_with_status = |status: &str| exit_line_at("20T23:59:30", status);
         let count_unexplained = |line: String, faults: &[InjectedFault]| {
             unexplained_exits(&[line], faults, start_us).len()
         };
         assert_eq!(
             count_unexplained(
-                exit_line("signal: 9 (SIGKILL)"),
+                exit_line_with_status("signal: 9 (SIGKILL)"),
                 &[kill_fault.clone(), pause_fault.clone()]
             ),
             0
         );
         assert_eq!(
-            count_unexplained(exit_line("signal: 9 (SIGKILL)"), &[pause_fault]),
+            count_unexplained(exit_line_with_status("signal: 9 (SIGKILL)"), &[pause_fault]),
             1
         );
         assert_eq!(
             count_unexplained(
-                exit_line("exit status: 101"),
+                exit_line_with_status("exit status: 101"),
                 std::slice::from_ref(&kill_fault)
             ),
             1
@@ -234,11 +234,17 @@ mod tests {
             ..kill_fault.clone()
         };
         assert_eq!(
-            count_unexplained(exit_line("exit status: 1"), &[wipe_fault("node-01")]),
+            count_unexplained(
+                exit_line_with_status("exit status: 1"),
+                &[wipe_fault("node-01")]
+            ),
             0
         );
         assert_eq!(
-            count_unexplained(exit_line("exit status: 1"), &[wipe_fault("node-02")]),
+            count_unexplained(
+                exit_line_with_status("exit status: 1"),
+                &[wipe_fault("node-02")]
+            ),
             1
         );
         assert_eq!(

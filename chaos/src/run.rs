@@ -11,7 +11,9 @@ use crate::checks::handles;
 use crate::checks::health;
 use crate::checks::intruders::{Intruder, IntruderReport};
 use crate::checks::replicas::ElectionMonitor;
-use crate::cluster::{BACKUP_INTERVAL, Cluster, ClusterOptions, KEYS, META_REPLICA_COUNT};
+use crate::cluster::{
+    BACKUP_INTERVAL, Cluster, ClusterOptions, META_REPLICA_COUNT, ROOT_CREDENTIALS,
+};
 use crate::faults::proxy::Proxy;
 use crate::faults::{inject_faults, is_mounted, wait_for_processes};
 use crate::load::direct::DirectReader;
@@ -23,7 +25,7 @@ use crate::load::sharing;
 use crate::load::versioned::VersionedBucket;
 use crate::load::workload::{Journal, Worker};
 use crate::report::RunReport;
-use crate::schedule::{FaultKind, ProcessCounts, is_small, plan_faults};
+use crate::schedule::{FaultKind, ProcessCounts, is_small_cluster, plan_faults};
 use crate::{html, resources};
 use anyhow::{Context, Result, bail, ensure};
 use clap::ValueEnum;
@@ -33,7 +35,7 @@ use std::process::Command;
 use std::time::{Duration, SystemTime};
 use tempfile::TempDir;
 use tenfour_client::S3;
-use tenfour_daemon::connect::cluster_section_of;
+use tenfour_daemon::connect::read_local_cluster_section;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep};
 
@@ -96,12 +98,13 @@ impl Default for RunArguments {
 
 impl RunArguments {
     /// Returns the fault kinds selected by `--faults`.
-    pub fn kinds(&self) -> Result<Vec<FaultKind>> {
+    pub fn fault_kinds(&self) -> Result<Vec<FaultKind>> {
         let Some(fault_list) = &self.faults else {
             // Omit `FillDisk` for a small cluster, which by design rejects writes while a node's
             // only disk is full.
-            let is_tolerated =
-                |kind: &FaultKind| *kind != FaultKind::FillDisk || !is_small(self.nodes as usize);
+            let is_tolerated = |kind: &FaultKind| {
+                *kind != FaultKind::FillDisk || !is_small_cluster(self.nodes as usize)
+            };
             return Ok(FaultKind::value_variants()
                 .iter()
                 .copied()
@@ -184,7 +187,7 @@ pub async fn run(arguments: RunArguments, namespace_error: Option<anyhow::Error>
         .seed
         .unwrap_or_else(|| rand::random_range(0..1_000_000));
     println!("seed {seed}");
-    let mut kinds = arguments.kinds()?;
+    let mut kinds = arguments.fault_kinds()?;
     if let Some(error) =
         namespace_error.filter(|_| kinds.iter().any(|kind| kind.needs_namespaces()))
     {
@@ -250,11 +253,11 @@ async fn run_cluster(
     dir: &Path,
 ) -> Result<RunReport> {
     let options = ClusterOptions {
-        program: resolve_binary(arguments.tenfour.as_deref())?,
-        nodes: arguments.nodes,
-        gateways: arguments.gateways,
+        tenfour_binary: resolve_binary(arguments.tenfour.as_deref())?,
+        node_count: arguments.nodes,
+        gateway_count: arguments.gateways,
         is_isolated: kinds.iter().any(|kind| kind.needs_namespaces()),
-        cache: true,
+        is_cache_enabled: true,
         // Shorten the lifecycle day, so that the gateways' daily repacking of small objects happens
         // during the run.
         lifecycle_day: Some(Duration::from_secs(20)),
@@ -339,9 +342,15 @@ async fn run_workload(
         .http_endpoints
         .first()
         .context("no gateway serves HTTP")?;
-    S3::new(http_endpoint, "us-east-1", BUCKET, KEYS.0, KEYS.1)?
-        .create_bucket()
-        .await?;
+    S3::new(
+        http_endpoint,
+        "us-east-1",
+        BUCKET,
+        ROOT_CREDENTIALS.0,
+        ROOT_CREDENTIALS.1,
+    )?
+    .create_bucket()
+    .await?;
     VersionedBucket::create(http_endpoint).await?;
     let version_registry = VersionRegistry::default();
     let endpoints = open_endpoints(cluster, &version_registry).await?;
@@ -365,9 +374,9 @@ async fn run_workload(
             Worker::new(client_id, endpoint.clone(), journal.clone(), seed).run(deadline),
         );
     }
-    let mut direct_reads = JoinSet::new();
+    let mut direct_read_tasks = JoinSet::new();
     for reader in direct_readers {
-        direct_reads.spawn_local(reader.run(deadline));
+        direct_read_tasks.spawn_local(reader.run(deadline));
     }
     let mut proxies = Vec::new();
     for (gateway_number, address) in (1..).zip(&cluster.http_endpoints) {
@@ -390,7 +399,7 @@ async fn run_workload(
         );
         proxies.push(proxy);
     }
-    let mut intruders = JoinSet::new();
+    let mut intruder_tasks = JoinSet::new();
     for (intruder_index, address) in (0..).zip(&cluster.http_endpoints) {
         let intruder = Intruder::new(
             intruder_index,
@@ -399,9 +408,10 @@ async fn run_workload(
             version_registry.clone(),
             seed,
         )?;
-        intruders.spawn_local(intruder.run(deadline));
+        intruder_tasks.spawn_local(intruder.run(deadline));
     }
-    let metadata = tenfour_daemon::connect::connect(&cluster_section_of(&cluster.dir)?).await?;
+    let metadata =
+        tenfour_daemon::connect::connect(&read_local_cluster_section(&cluster.dir)?).await?;
     let election_task = tokio::spawn(ElectionMonitor::watch(
         metadata.clone(),
         META_REPLICA_COUNT as usize,
@@ -438,7 +448,7 @@ async fn run_workload(
     let handle_task = tokio::task::spawn_local(handle_workload);
     let process_counts = ProcessCounts {
         nodes: arguments.nodes,
-        meta_replica_count: META_REPLICA_COUNT,
+        meta_replicas: META_REPLICA_COUNT,
         gateways: arguments.gateways.into(),
     };
     let planned_faults = plan_faults(
@@ -447,7 +457,7 @@ async fn run_workload(
         kinds,
         process_counts,
     );
-    let injection = async {
+    let inject_faults_and_await_restarts = async {
         sleep(FAULT_FREE_TIME.min(load_duration / 4)).await;
         let faults = inject_faults(cluster, &metadata, planned_faults, journal, seed).await;
         (
@@ -457,12 +467,12 @@ async fn run_workload(
         )
     };
     let ((faults, faults_ended_at, restart_result), samples) = tokio::join!(
-        injection,
+        inject_faults_and_await_restarts,
         health::watch(cluster, &metadata, journal, deadline)
     );
     workers.join_all().await;
     let mut intruder_report = IntruderReport::default();
-    intruders
+    intruder_tasks
         .join_all()
         .await
         .into_iter()
@@ -478,7 +488,7 @@ async fn run_workload(
         handle_report.failures.len()
     );
     violations.extend(handle_report.into_violations(!faults.is_empty()));
-    for report in direct_reads.join_all().await {
+    for report in direct_read_tasks.join_all().await {
         println!(
             "direct reads: {} verified, {} cancelled",
             report.direct_reads, report.cancelled_reads
@@ -536,7 +546,7 @@ async fn run_workload(
         Ok(mut convergence) => {
             convergence.repair_result = repair_result.and(convergence.repair_result);
             violations.extend(convergence.violations());
-            final_stripe_table = convergence.table.ok();
+            final_stripe_table = convergence.stripe_table.ok();
         }
         Err(error) => violations.push(convergence_violation(&error)),
     }
@@ -571,7 +581,7 @@ async fn run_workload(
         final_read_count: verified_count,
         health_samples: samples,
         processes_stopped_in_tolerance_check: stopped_in_tolerance_check,
-        usage: final_usage,
+        final_usage_by_process: final_usage,
         rejected_requests: intruder_report.rejected_requests,
         aborted_uploads: intruder_report.aborted_uploads,
         term_count: election_monitor.term_count(),

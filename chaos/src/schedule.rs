@@ -23,7 +23,7 @@ pub const FAULTY_NODES_MAX: usize = 4;
 ///
 /// A write made while most nodes are down may place even more shards on one node. The fault
 /// injector then wipes no node until repair has redistributed that stripe's shards.
-pub const NODES_DAMAGED_MAX: usize = 2;
+pub const NODES_WITH_DATA_LOSS_MAX: usize = 2;
 /// Maximum number of nodes with flipped bits. The corruption may go undetected, and so unrepaired,
 /// until the data is read.
 const BIT_FLIP_NODES_MAX: usize = 1;
@@ -34,7 +34,7 @@ const KILLED_AT_ONCE_MAX: usize = 4;
 const RESTART_TIME: Duration = Duration::from_secs(15);
 /// Time allowed for recovery from `StopGateway`, which restarts the gateway twice, and from
 /// `WipeMeta`, after which the replica must rejoin its groups.
-const DOUBLE_RESTART_TIME: Duration = Duration::from_secs(40);
+const SLOW_RECOVERY_TIME: Duration = Duration::from_secs(40);
 /// Time allowed to rebuild the shards of a wiped node.
 const REBUILD_TIME: Duration = Duration::from_secs(60);
 /// How long a process still counts as faulty after the end of a fault that has a duration, such as
@@ -59,7 +59,7 @@ const FAULT_INTERVAL_RANGE_MS: std::ops::Range<u64> = 400..3000;
 /// Whether a cluster has fewer nodes than a full stripe has shards. Such a cluster may tolerate
 /// only one node failure, and none at all while some shards are stored on disks other than their
 /// assigned ones.
-pub fn is_small(node_count: usize) -> bool {
+pub fn is_small_cluster(node_count: usize) -> bool {
     node_count < TOTAL_SHARDS
 }
 
@@ -143,7 +143,7 @@ impl FaultKind {
     /// Whether the fault makes a node's shards unavailable, or makes a gateway write shards to
     /// disks other than their assigned ones.
     pub fn affects_shards(self) -> bool {
-        !self.causes_outage() && (self.role() == "node" || self == Self::CutGateway)
+        !self.causes_outage() && (self.victim_role() == "node" || self == Self::CutGateway)
     }
 
     fn has_duration(self) -> bool {
@@ -158,7 +158,7 @@ impl FaultKind {
         matches!(self, Self::FlipBits | Self::WipeNode)
     }
 
-    fn role(self) -> &'static str {
+    fn victim_role(self) -> &'static str {
         match self {
             Self::KillMeta | Self::PauseMeta | Self::CutMeta | Self::WipeMeta => "meta",
             Self::KillGateway | Self::PauseGateway | Self::StopGateway | Self::CutGateway => {
@@ -184,7 +184,7 @@ pub struct PlannedFault {
 #[derive(Clone, Copy, Debug)]
 pub struct ProcessCounts {
     pub nodes: u32,
-    pub meta_replica_count: u32,
+    pub meta_replicas: u32,
     pub gateways: u32,
 }
 
@@ -224,9 +224,8 @@ pub fn plan_faults(
             victims.shuffle(&mut random);
             victims.truncate(random.random_range(KILL_MANY_NODE_COUNT_RANGE));
         } else {
-            victims.extend(
-                (1..=process_counts.meta_replica_count).map(|number| format!("meta-{number}")),
-            );
+            victims
+                .extend((1..=process_counts.meta_replicas).map(|number| format!("meta-{number}")));
             victims.extend((1..=process_counts.gateways).map(|number| format!("gateway-{number}")));
         }
         faults.extend(victims.into_iter().map(|victim| PlannedFault {
@@ -279,14 +278,14 @@ fn plan_tolerable_faults(
             } else {
                 1
             };
-            let victim = match kind.role() {
+            let victim = match kind.victim_role() {
                 "node" => format!(
                     "node-{:02}",
                     random.random_range(first_node..=process_counts.nodes)
                 ),
                 "meta" => format!(
                     "meta-{}",
-                    random.random_range(1..=process_counts.meta_replica_count)
+                    random.random_range(1..=process_counts.meta_replicas)
                 ),
                 role => format!(
                     "{role}-{}",
@@ -320,7 +319,7 @@ fn plan_tolerable_faults(
 fn expected_recovery_offset(fault: &PlannedFault) -> Duration {
     match fault.kind {
         FaultKind::FlipBits => Duration::MAX,
-        FaultKind::StopGateway | FaultKind::WipeMeta => fault.start_offset + DOUBLE_RESTART_TIME,
+        FaultKind::StopGateway | FaultKind::WipeMeta => fault.start_offset + SLOW_RECOVERY_TIME,
         FaultKind::WipeNode => fault.start_offset + REBUILD_TIME,
         kind if kind.has_duration() => fault.start_offset + fault.duration + PAUSE_RECOVERY_TIME,
         _ => fault.start_offset + RESTART_TIME,
@@ -340,7 +339,7 @@ fn is_tolerable(
     let active_faults: Vec<&PlannedFault> = same_role_faults
         .filter(|earlier_fault| expected_recovery_offset(earlier_fault) > fault.start_offset)
         .collect();
-    let count_victims_with_new_fault = |is_counted: &dyn Fn(&PlannedFault) -> bool| {
+    let count_victims_including_new = |is_counted: &dyn Fn(&PlannedFault) -> bool| {
         let mut names: Vec<&str> = active_faults
             .iter()
             .filter(|active_fault| is_counted(active_fault))
@@ -351,12 +350,12 @@ fn is_tolerable(
         names.dedup();
         names.len()
     };
-    let max_faulty = if fault.victim.starts_with("node") && !is_small(process_counts.nodes as usize)
-    {
-        FAULTY_NODES_MAX
-    } else {
-        1
-    };
+    let max_faulty =
+        if fault.victim.starts_with("node") && !is_small_cluster(process_counts.nodes as usize) {
+            FAULTY_NODES_MAX
+        } else {
+            1
+        };
     let is_bit_flip = |other: &PlannedFault| other.kind == FaultKind::FlipBits;
     let damages_data = |other: &PlannedFault| other.kind.damages_data();
     // A process that already has an active fault gets no further fault, unless the active fault is
@@ -365,11 +364,11 @@ fn is_tolerable(
         .iter()
         .any(|active_fault| !is_bit_flip(active_fault) && active_fault.victim == fault.victim);
     !is_victim_already_faulty
-        && count_victims_with_new_fault(&|_| true) <= max_faulty
+        && count_victims_including_new(&|_| true) <= max_faulty
         && (!damages_data(fault)
-            || count_victims_with_new_fault(&damages_data) <= NODES_DAMAGED_MAX)
+            || count_victims_including_new(&damages_data) <= NODES_WITH_DATA_LOSS_MAX)
         && (fault.kind != FaultKind::FlipBits
-            || count_victims_with_new_fault(&is_bit_flip) <= BIT_FLIP_NODES_MAX)
+            || count_victims_including_new(&is_bit_flip) <= BIT_FLIP_NODES_MAX)
 }
 
 #[cfg(test)]
@@ -379,7 +378,7 @@ mod tests {
 
     const PROCESS_COUNTS: ProcessCounts = ProcessCounts {
         nodes: 14,
-        meta_replica_count: 3,
+        meta_replicas: 3,
         gateways: 2,
     };
 

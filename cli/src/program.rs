@@ -80,7 +80,7 @@ impl Command {
 
     /// Whether the command writes files that only their owner may read: keys, objects, or the
     /// metadata, which holds all users' secret keys.
-    fn writes_secrets(&self) -> bool {
+    fn needs_private_umask(&self) -> bool {
         let writes_private_files = matches!(
             self,
             Self::Up(_)
@@ -104,14 +104,14 @@ pub fn main() -> ExitCode {
     } else {
         "warn"
     };
-    if arguments.command.writes_secrets() {
+    if arguments.command.needs_private_umask() {
         umask(Mode::RWXG | Mode::RWXO);
     }
     let log_init_result = log::init(log_level);
     if !arguments.command.is_server() {
         exit_on_broken_pipe();
     }
-    match log_init_result.and_then(|()| dispatch(arguments.command, &matches)) {
+    match log_init_result.and_then(|()| run_command(arguments.command, &matches)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) if error.is::<CheckFailed>() => ExitCode::FAILURE,
         Err(error) if error.is::<RoleNotOnHostError>() || error.is::<NodeRemovedError>() => {
@@ -155,7 +155,7 @@ fn exit_on_broken_pipe() {
     }));
 }
 
-fn dispatch(command: Command, matches: &ArgMatches) -> Result<()> {
+fn run_command(command: Command, matches: &ArgMatches) -> Result<()> {
     let cores = std::thread::available_parallelism().map_or(2, usize::from);
     match command {
         Command::Up(arguments) => process::run(1, up::run(*arguments)),

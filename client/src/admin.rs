@@ -32,7 +32,7 @@ impl AdminClient {
         };
         let client =
             SignedHttpClient::with_tls(ca_bundle, &config, CONNECT_TIMEOUT, FRAME_TIMEOUT)?;
-        Ok(Self(client.for_service("tenfour")))
+        Ok(Self(client.with_service_name("tenfour")))
     }
 
     /// Posts JSON to `path`, and asks for a response of the media type `accept`. `path` must not

@@ -11,12 +11,12 @@ use std::task::{Context, Poll};
 
 /// Size of the block that all patterns repeat. The size is prime, so that data misplaced by a
 /// power-of-two offset cannot match by accident.
-const BLOCK_BYTES: usize = 1_048_573;
+const PATTERN_BLOCK_BYTES: usize = 1_048_573;
 /// Size of an outgoing body frame.
 const FRAME_BYTES: usize = 256 << 10;
 
 /// Deterministic test data, defined by a seed and a length. The first eight bytes are the seed, in
-/// little-endian order. After that, byte *i* is `block[(seed + i) mod BLOCK_BYTES]`, where `block`
+/// little-endian order. After that, byte *i* is `block[(seed + i) mod PATTERN_BLOCK_BYTES]`, where `block`
 /// is a fixed pseudo-random sequence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pattern {
@@ -93,9 +93,10 @@ impl Pattern {
         {
             return Bytes::copy_from_slice(seed_suffix.get(..chunk_len).unwrap_or(seed_suffix));
         }
-        let block_offset =
-            ((self.seed % BLOCK_BYTES as u64 + position) % BLOCK_BYTES as u64) as usize;
-        pattern_block().slice(block_offset..BLOCK_BYTES.min(block_offset.saturating_add(chunk_len)))
+        let block_offset = ((self.seed % PATTERN_BLOCK_BYTES as u64 + position)
+            % PATTERN_BLOCK_BYTES as u64) as usize;
+        pattern_block()
+            .slice(block_offset..PATTERN_BLOCK_BYTES.min(block_offset.saturating_add(chunk_len)))
     }
 }
 
@@ -114,7 +115,7 @@ fn pattern_block() -> &'static Bytes {
         });
         words
             .flat_map(u64::to_le_bytes)
-            .take(BLOCK_BYTES)
+            .take(PATTERN_BLOCK_BYTES)
             .collect::<Vec<u8>>()
             .into()
     })

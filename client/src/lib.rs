@@ -121,7 +121,7 @@ pub enum ClientError {
 #[derive(Clone)]
 pub struct S3 {
     bucket: String,
-    service: SignedHttpClient,
+    signed_client: SignedHttpClient,
 }
 
 /// A response whose body has been read completely.
@@ -185,7 +185,7 @@ impl S3 {
             SignedHttpClient::with_tls(ca_bundle, &config, CONNECT_TIMEOUT, RESPONSE_TIMEOUT)?;
         Ok(Self {
             bucket: bucket.to_owned(),
-            service: http_client,
+            signed_client: http_client,
         })
     }
 
@@ -197,7 +197,7 @@ impl S3 {
     /// Creates the bucket; succeeds if this user already owns it.
     pub async fn create_bucket(&self) -> Result<(), ClientError> {
         match self
-            .service
+            .signed_client
             .send(UnsignedRequest::new(
                 Method::PUT,
                 bucket_path(&self.bucket)?,
@@ -220,7 +220,7 @@ impl S3 {
         let configuration = "<VersioningConfiguration xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\">\
                       <Status>Enabled</Status></VersioningConfiguration>";
         request.body = Bytes::from_static(configuration.as_bytes()).into();
-        self.service.send(request).await.map(drop)
+        self.signed_client.send(request).await.map(drop)
     }
 
     /// Lists the versions of the keys under `prefix`, and returns only the number of versions and
@@ -234,14 +234,14 @@ impl S3 {
         ]
         .map(to_query_parameter)
         .into();
-        let page = read_body(self.service.send(request).await?.into_body()).await?;
+        let page = read_body(self.signed_client.send(request).await?.into_body()).await?;
         Ok(xml::elements(&String::from_utf8_lossy(&page), "VersionId").count())
     }
 
     /// Stores an object; returns its ETag without quotes.
     pub async fn put(&self, key: &str, body: impl Into<Body>) -> Result<String, ClientError> {
         let response = self
-            .service
+            .signed_client
             .send(UnsignedRequest {
                 body: body.into(),
                 ..self.object_request(Method::PUT, key)?
@@ -261,7 +261,7 @@ impl S3 {
         let range =
             range.map(|(first, last)| ("range".to_owned(), format!("bytes={first}-{last}")));
         let headers = range.into_iter().collect();
-        self.service
+        self.signed_client
             .send(UnsignedRequest {
                 headers,
                 ..self.object_request(Method::GET, key)?
@@ -301,7 +301,7 @@ impl S3 {
             body: body.into(),
             ..UnsignedRequest::new(method, path)
         };
-        let (parts, body) = self.service.send(request).await?.into_parts();
+        let (parts, body) = self.signed_client.send(request).await?.into_parts();
         Ok(Answer {
             headers: parts.headers,
             body: read_body(body).await?.into(),
@@ -358,7 +358,7 @@ impl S3 {
 
     /// Deletes an object.
     pub async fn delete(&self, key: &str) -> Result<(), ClientError> {
-        self.service
+        self.signed_client
             .send(self.object_request(Method::DELETE, key)?)
             .await
             .map(drop)
@@ -386,7 +386,7 @@ impl S3 {
                 .into_iter()
                 .filter_map(|(name, value)| Some(to_query_parameter((name, value?)))),
         );
-        let response = self.service.send(request).await?;
+        let response = self.signed_client.send(request).await?;
         let body = read_body(response.into_body()).await?;
         let text = std::str::from_utf8(&body)
             .map_err(|error| ClientError::Malformed(error.to_string()))?;

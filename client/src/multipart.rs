@@ -10,7 +10,7 @@ impl S3 {
     pub async fn create_upload(&self, key: &str) -> Result<String, ClientError> {
         let mut request = self.object_request(Method::POST, key)?;
         request.query = vec![("uploads", String::new())];
-        let response_body = read_body(self.service.send(request).await?.into_body()).await?;
+        let response_body = read_body(self.signed_client.send(request).await?.into_body()).await?;
         xml::parse_upload_id(&String::from_utf8_lossy(&response_body))
     }
 
@@ -28,7 +28,7 @@ impl S3 {
             ("uploadId", upload_id.to_owned()),
         ];
         request.body = body.into();
-        let response = self.service.send(request).await?;
+        let response = self.signed_client.send(request).await?;
         unquote_etag(response.headers().get(header::ETAG)).ok_or_else(|| {
             ClientError::Malformed("the UploadPart response has no ETag header".to_owned())
         })
@@ -55,7 +55,7 @@ impl S3 {
             "<CompleteMultipartUpload>{parts_xml}</CompleteMultipartUpload>"
         ))
         .into();
-        let response_body = read_body(self.service.send(request).await?.into_body()).await?;
+        let response_body = read_body(self.signed_client.send(request).await?.into_body()).await?;
         let text = String::from_utf8_lossy(&response_body);
         // If completion is slow, the server sends status 200 before it has finished, and reports
         // any error in the body.

@@ -87,14 +87,14 @@ impl UnsignedRequest<'_> {
 
 impl SignedHttpClient {
     pub(crate) fn new(
-        service_config: &SignedHttpConfig<'_>,
+        endpoint_config: &SignedHttpConfig<'_>,
         connect_timeout: Duration,
         response_base_timeout: Duration,
     ) -> Result<Self, ClientError> {
         Self::build(
             &["http"],
             None,
-            service_config,
+            endpoint_config,
             connect_timeout,
             response_base_timeout,
         )
@@ -104,14 +104,14 @@ impl SignedHttpClient {
     /// `ca_bundle` or, if it is `None`, the system's trust store.
     pub(crate) fn with_tls(
         ca_bundle: Option<&Path>,
-        service_config: &SignedHttpConfig<'_>,
+        endpoint_config: &SignedHttpConfig<'_>,
         connect_timeout: Duration,
         response_base_timeout: Duration,
     ) -> Result<Self, ClientError> {
         Self::build(
             &["http", "https"],
             ca_bundle,
-            service_config,
+            endpoint_config,
             connect_timeout,
             response_base_timeout,
         )
@@ -120,12 +120,12 @@ impl SignedHttpClient {
     fn build(
         allowed_schemes: &[&str],
         ca_bundle: Option<&Path>,
-        service_config: &SignedHttpConfig<'_>,
+        endpoint_config: &SignedHttpConfig<'_>,
         connect_timeout: Duration,
         response_base_timeout: Duration,
     ) -> Result<Self, ClientError> {
-        let invalid_endpoint_error = || ClientError::Endpoint(service_config.endpoint.to_owned());
-        let uri: http::Uri = service_config
+        let invalid_endpoint_error = || ClientError::Endpoint(endpoint_config.endpoint.to_owned());
+        let uri: http::Uri = endpoint_config
             .endpoint
             .parse()
             .map_err(|_| invalid_endpoint_error())?;
@@ -147,10 +147,10 @@ impl SignedHttpClient {
             origin: format!("{scheme}://{host}"),
             host: host.to_owned(),
             path_prefix: uri.path().trim_end_matches('/').to_owned(),
-            region: service_config.region.to_owned(),
-            access_key: service_config.access_key.to_owned(),
-            secret_key: service_config.secret_key.to_owned(),
-            session_token: service_config.session_token.map(str::to_owned),
+            region: endpoint_config.region.to_owned(),
+            access_key: endpoint_config.access_key.to_owned(),
+            secret_key: endpoint_config.secret_key.to_owned(),
+            session_token: endpoint_config.session_token.map(str::to_owned),
             service: "s3",
             response_base_timeout,
             pool: match scheme {
@@ -161,7 +161,7 @@ impl SignedHttpClient {
     }
 
     /// Sets the service name used in signatures, for services other than S3.
-    pub(crate) fn for_service(self, service: &'static str) -> Self {
+    pub(crate) fn with_service_name(self, service: &'static str) -> Self {
         Self { service, ..self }
     }
 
@@ -339,7 +339,7 @@ mod tests {
 
     const SIGNING_TIME: Duration = Duration::from_secs(784_111_777);
 
-    fn service_config(endpoint: &str) -> SignedHttpConfig<'_> {
+    fn test_config(endpoint: &str) -> SignedHttpConfig<'_> {
         SignedHttpConfig {
             endpoint,
             region: "us-east-1",
@@ -350,7 +350,7 @@ mod tests {
     }
 
     fn new_client(endpoint: &str) -> Result<SignedHttpClient, ClientError> {
-        let config = service_config(endpoint);
+        let config = test_config(endpoint);
         SignedHttpClient::new(&config, Duration::from_secs(1), Duration::from_secs(1))
     }
 
@@ -437,23 +437,20 @@ mod tests {
     async fn idle_connection_uses_keepalive() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = format!("http://{}", listener.local_addr().unwrap());
-        let client = SignedHttpClient::new(
-            &service_config(&endpoint),
-            TCP_USER_TIMEOUT,
-            TCP_USER_TIMEOUT,
-        )
-        .unwrap();
+        let client =
+            SignedHttpClient::new(&test_config(&endpoint), TCP_USER_TIMEOUT, TCP_USER_TIMEOUT)
+                .unwrap();
         let unsigned_request = UnsignedRequest::new(Method::GET, bucket_path("bucket").unwrap());
         let request_task =
             tokio::spawn(async move { client.send(unsigned_request).await.map(drop) });
         let (_connection, client_address) = listener.accept().await.unwrap();
-        let proc_address = format!("0100007F:{:04X}", client_address.port());
+        let address_in_proc_format = format!("0100007F:{:04X}", client_address.port());
         let has_keepalive_timer = || {
             let table = std::fs::read_to_string("/proc/self/net/tcp").unwrap();
             let mut rows = table
                 .lines()
                 .map(|line| line.split_whitespace().collect::<Vec<_>>());
-            rows.any(|fields| fields[1] == proc_address && fields[5].starts_with("02:"))
+            rows.any(|fields| fields[1] == address_in_proc_format && fields[5].starts_with("02:"))
         };
         while !has_keepalive_timer() {
             assert!(

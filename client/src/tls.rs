@@ -84,7 +84,7 @@ pub(crate) fn build_tls_config(ca_bundle: Option<&Path>) -> Result<ClientConfig,
         ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let config = config.map_err(|error| ClientError::Unreachable(error.to_string()))?;
     let verifier = Arc::new(CertVerifier {
-        root_verifier,
+        webpki_verifier: root_verifier,
         trusted_certs,
     });
     Ok(config
@@ -116,7 +116,7 @@ fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Client
 /// other clients accept them.
 #[derive(Debug)]
 struct CertVerifier {
-    root_verifier: Arc<WebPkiServerVerifier>,
+    webpki_verifier: Arc<WebPkiServerVerifier>,
     trusted_certs: Vec<CertificateDer<'static>>,
 }
 
@@ -129,7 +129,7 @@ impl ServerCertVerifier for CertVerifier {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let result = self.root_verifier.verify_server_cert(
+        let result = self.webpki_verifier.verify_server_cert(
             end_entity,
             intermediates,
             server_name,
@@ -156,7 +156,7 @@ impl ServerCertVerifier for CertVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.root_verifier
+        self.webpki_verifier
             .verify_tls12_signature(message, certificate, signature)
     }
 
@@ -166,11 +166,11 @@ impl ServerCertVerifier for CertVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.root_verifier
+        self.webpki_verifier
             .verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.root_verifier.supported_verify_schemes()
+        self.webpki_verifier.supported_verify_schemes()
     }
 }

@@ -5,7 +5,7 @@ pub(crate) use tenfour_types::xml::{element_text, elements};
 
 /// Checks that the document is well-formed and complete, and that its root element is `name`.
 pub(crate) fn check_root(xml: &str, name: &str) -> Result<(), ClientError> {
-    tenfour_types::xml::has_root(xml, name)
+    tenfour_types::xml::has_complete_root(xml, name)
         .then_some(())
         .ok_or_else(|| missing_element_error(name))
 }
@@ -65,11 +65,14 @@ pub(crate) fn parse_object_page(xml: &str) -> Result<ObjectPage, ClientError> {
             last_modified: element_text(entry, "LastModified"),
         })
     };
-    let token = element_text(xml, "NextContinuationToken").filter(|token| !token.is_empty());
+    let continuation_token =
+        element_text(xml, "NextContinuationToken").filter(|token| !token.is_empty());
     let next_token = match element_text(xml, "IsTruncated").as_deref().map(str::trim) {
         Some("false" | "0") => None,
-        Some(_) => Some(token.ok_or_else(|| missing_element_error("NextContinuationToken"))?),
-        None => token,
+        Some(_) => {
+            Some(continuation_token.ok_or_else(|| missing_element_error("NextContinuationToken"))?)
+        }
+        None => continuation_token,
     };
     Ok(ObjectPage {
         objects: elements(xml, "Contents")

@@ -17,7 +17,7 @@ fn assert_spawnable(_: impl Future<Output = ()> + Send + 'static) {}
 #[expect(dead_code, reason = "only checked at compile time")]
 fn assert_every_call_is_spawnable(client: &Client, device_region: &DeviceRegion) {
     let clone_client = || client.clone();
-    let handle_region = device_region.clone();
+    let region_for_handle_read = device_region.clone();
     assert_spawnable(async {
         let client = Client::connect(ClientConfig::new("", "")).await.unwrap();
         client.buffer(1).await.unwrap();
@@ -86,7 +86,10 @@ fn assert_every_call_is_spawnable(client: &Client, device_region: &DeviceRegion)
         handle.read_at(0, &mut [0]).await.unwrap();
         let buffer = client.buffer(1).await.unwrap();
         handle.read_into(0, buffer).await.1.unwrap();
-        handle.read_to_device(0, &handle_region).await.unwrap();
+        handle
+            .read_to_device(0, &region_for_handle_read)
+            .await
+            .unwrap();
         handle.view(0..1).await.unwrap();
         handle.close().await;
     });
@@ -138,8 +141,8 @@ fn every_public_call_is_covered() {
         } else {
             String::new()
         };
-        for fn_source in text.split("\n    pub async fn ").skip(1) {
-            let fn_name = fn_source.split('(').next().unwrap();
+        for text_after_fn_keyword in text.split("\n    pub async fn ").skip(1) {
+            let fn_name = text_after_fn_keyword.split('(').next().unwrap();
             assert!(
                 this_file.contains(&format!(".{fn_name}(")) || fn_name == "connect",
                 "{fn_name} in {} is not called in client/tests/tasks.rs; add a call to it",

@@ -41,21 +41,21 @@ pub struct ClusterOptions {
 impl ClusterOptions {
     /// Returns the cluster that `--data` or `--config` selects. If neither is given, tries
     /// `./tenfour-data`, then the configuration files in `/etc/tenfour`.
-    pub fn find(&self) -> Option<ClusterArguments> {
+    pub fn find(&self) -> Option<ClusterLocation> {
         let data = self.data.clone().unwrap_or_else(|| DEFAULT_DATA_DIR.into());
         let config =
             if self.data.is_some() || self.config.is_some() || data.join("cluster.toml").exists() {
                 self.config.clone()
             } else {
                 let files = CONFIG_FILE_SEARCH_ORDER
-                    .map(|name| Path::new(config::SHARED_FILE).with_file_name(name));
+                    .map(|name| Path::new(config::DEFAULT_SHARED_FILE_PATH).with_file_name(name));
                 Some(files.into_iter().find(|file| file.exists())?)
             };
-        Some(ClusterArguments { data, config })
+        Some(ClusterLocation { data, config })
     }
 
     /// Like `find`, but fails if there is no cluster.
-    pub fn resolve(&self) -> Result<ClusterArguments> {
+    pub fn resolve(&self) -> Result<ClusterLocation> {
         self.find().context(
             "no cluster found in ./tenfour-data or /etc/tenfour: pass --data DIR or --config FILE, \
              or start one with `tenfour up`. On a host of an installed cluster, run this command as a user who may read \
@@ -66,21 +66,21 @@ impl ClusterOptions {
 
 /// Location of the selected cluster's configuration, as resolved from `ClusterOptions`.
 #[derive(Clone, Debug)]
-pub struct ClusterArguments {
+pub struct ClusterLocation {
     /// Data directory of a cluster run by `tenfour up`.
     pub data: PathBuf,
     /// Configuration file of any process of the cluster, which takes precedence over `data`.
     pub config: Option<PathBuf>,
 }
 
-impl ClusterArguments {
+impl ClusterLocation {
     /// Returns the cluster's connection settings. Also applies their process-wide options, such as
     /// `timeout_scale` and the feature level, to this process.
     pub fn load_cluster_section(&self) -> Result<ClusterSection> {
         let (mut section, config_path) = match &self.config {
             Some(path) => (config::read_cluster_section(path)?, path.clone()),
             None => (
-                cluster_section_of(&self.data)?,
+                read_local_cluster_section(&self.data)?,
                 self.data.join("gateway-1").join("config.toml"),
             ),
         };
@@ -92,7 +92,7 @@ impl ClusterArguments {
 
 /// Returns the connection settings of the single-machine cluster in the directory `root`. This
 /// works even while another process is running the cluster.
-pub fn cluster_section_of(root: &Path) -> Result<ClusterSection> {
+pub fn read_local_cluster_section(root: &Path) -> Result<ClusterSection> {
     let plan_file = root.join("cluster.toml");
     if !plan_file.try_exists().with_path(&plan_file)? {
         bail!(
@@ -111,7 +111,7 @@ pub fn cluster_section_of(root: &Path) -> Result<ClusterSection> {
         }
         false => TimeScale::default(),
     };
-    Ok(cluster_section(
+    Ok(cluster_section_from_plan(
         &root.canonicalize().with_path(root)?,
         &config::read(&plan_file)?,
         timeout_scale,
@@ -120,7 +120,7 @@ pub fn cluster_section_of(root: &Path) -> Result<ClusterSection> {
 
 /// Builds the `[cluster]` section for the single-machine cluster that `plan` describes, whose
 /// directory is `root`.
-pub(crate) fn cluster_section(
+pub(crate) fn cluster_section_from_plan(
     root: &Path,
     plan: &Plan,
     timeout_scale: TimeScale,
@@ -187,11 +187,11 @@ async fn connect_with_scope(section: &ClusterSection, scope: ConfigScope) -> Res
 ///
 /// Errors that an operator must fix, such as a wrong or missing cluster key, are retried with
 /// exponential backoff and logged once a minute.
-pub async fn connect_within(section: &ClusterSection, max_wait: Duration) -> Result<Metadata> {
+pub async fn connect_with_retry(section: &ClusterSection, max_wait: Duration) -> Result<Metadata> {
     connect_with_scope_and_retry(section, ConfigScope::Full, max_wait).await
 }
 
-/// Like [`connect_within`], but fetches only the part of the cluster's configuration that
+/// Like [`connect_with_retry`], but fetches only the part of the cluster's configuration that
 /// `scope` selects.
 pub async fn connect_with_scope_and_retry(
     section: &ClusterSection,
@@ -206,7 +206,7 @@ pub async fn connect_with_scope_and_retry(
     let quiet_until = Instant::now() + BOOTSTRAP_WARNING_DELAY;
     loop {
         let (error, is_transient) = match connect_with_scope(section, scope).await {
-            Ok(metadata) if !metadata.config().slots.is_empty() => return Ok(metadata),
+            Ok(metadata) if !metadata.config().key_slot_owners.is_empty() => return Ok(metadata),
             Ok(_) => (anyhow::Error::new(NotBootstrappedError), true),
             Err(error) => {
                 let is_transient = error
@@ -221,7 +221,8 @@ pub async fn connect_with_scope_and_retry(
         }
         let message = format!("{error:#}");
         let is_expected = error.is::<NotBootstrappedError>() && now < quiet_until;
-        if !is_expected && let Some(suppressed_count) = log_limiter.admit(&message, now.into_std())
+        if !is_expected
+            && let Some(suppressed_count) = log_limiter.should_log(&message, now.into_std())
         {
             tracing::warn!(suppressed = suppressed_count, "{message}");
         }
@@ -266,7 +267,7 @@ mod tests {
         let section: ClusterSection = toml::from_str(&text).unwrap();
         let error_text = |error: anyhow::Error| format!("{error:#}");
         let missing_key_error = error_text(
-            connect_within(&section, Duration::ZERO)
+            connect_with_retry(&section, Duration::ZERO)
                 .await
                 .err()
                 .unwrap(),
@@ -278,7 +279,7 @@ mod tests {
 
         std::fs::write(&key_path, "5e".repeat(32)).unwrap();
         let wrong_key_error = error_text(
-            connect_within(&section, Duration::from_secs(2))
+            connect_with_retry(&section, Duration::from_secs(2))
                 .await
                 .err()
                 .unwrap(),

@@ -6,11 +6,11 @@
 //! kept between scrapes, so running several exporters is harmless.
 
 use crate::config::{self, ClusterSection, GatewayFile};
-use crate::connect::{ClusterArguments, ClusterOptions, connect};
+use crate::connect::{ClusterLocation, ClusterOptions, connect};
 use crate::hosts::parse_listen_address;
 use crate::local::layout::counter_sockets;
 use crate::metrics::{self, MetricsPage};
-use crate::process::shutdown_signal;
+use crate::process::wait_for_shutdown_signal;
 use crate::report::counters;
 use anyhow::{Context, Result};
 use std::net::SocketAddr;
@@ -29,7 +29,7 @@ const SCRAPE_TIMEOUT: Duration = Duration::from_secs(8);
 /// Timeout for each of the two slow steps of a scrape: waiting for node heartbeats, and scanning
 /// for misplaced shards. It is not multiplied by `timeout_scale`, because Prometheus's own timeout
 /// is fixed.
-const STEP_TIMEOUT: Duration = Duration::from_secs(3);
+const SCRAPE_STEP_TIMEOUT: Duration = Duration::from_secs(3);
 const BUCKET_USAGE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Options of `tenfour exporter`.
@@ -49,8 +49,8 @@ pub struct ExporterArguments {
 
 /// The sources that a scrape queries.
 struct Exporter {
-    cluster: ClusterArguments,
-    section: ClusterSection,
+    cluster: ClusterLocation,
+    cluster_section: ClusterSection,
     metadata: OnceCell<Metadata>,
     max_buckets: usize,
 }
@@ -66,7 +66,7 @@ pub async fn run(arguments: ExporterArguments) -> Result<()> {
     let section = cluster.load_cluster_section()?;
     let exporter = Exporter {
         cluster,
-        section,
+        cluster_section: section,
         metadata: OnceCell::new(),
         max_buckets,
     };
@@ -78,7 +78,7 @@ pub async fn run(arguments: ExporterArguments) -> Result<()> {
         listener.local_addr()?
     );
     tokio::select! {
-        result = shutdown_signal(false) => result,
+        result = wait_for_shutdown_signal(false) => result,
         () = metrics::serve(&listener, async || exporter.scrape().await) => Ok(()),
     }
 }
@@ -97,10 +97,10 @@ impl Exporter {
             );
         }
         page.add_metadata_up(result.is_ok());
-        match gateway_sockets(&self.cluster) {
+        match gateway_metrics_sockets(&self.cluster) {
             Ok(sockets) => {
                 page.add_gateway_counters(&counters::read_per_gateway(&sockets).await);
-                page.add_requests(&counters::request_metrics(&sockets).await);
+                page.add_request_metrics(&counters::read_request_metrics(&sockets).await);
             }
             Err(error) => tracing::warn!("failed to collect metrics from the gateways: {error:#}"),
         }
@@ -110,13 +110,13 @@ impl Exporter {
     async fn add_cluster_metrics(&self, page: &mut MetricsPage) -> Result<()> {
         let metadata = self
             .metadata
-            .get_or_try_init(|| connect(&self.section))
+            .get_or_try_init(|| connect(&self.cluster_section))
             .await?;
         // Run the queries concurrently. An unreachable replica delays each one by a timeout, and
         // those delays must not add up.
         let budget = TimeBudget {
-            response_timeout: STEP_TIMEOUT,
-            misplaced_scan_timeout: STEP_TIMEOUT,
+            response_timeout: SCRAPE_STEP_TIMEOUT,
+            misplaced_scan_timeout: SCRAPE_STEP_TIMEOUT,
             full_scan_timeout: Duration::ZERO,
             ..TimeBudget::polling()
         };
@@ -135,7 +135,7 @@ impl Exporter {
         page.add_backups(&backups);
         page.add_lifecycle(&lifecycle_progress);
         page.add_flush_waits(&flush_waits);
-        page.add_replicas(&replica_metrics);
+        page.add_replica_latencies(&replica_metrics);
         Ok(())
     }
 
@@ -147,14 +147,14 @@ impl Exporter {
             && let Ok(Ok(Some(bucket_usage))) =
                 timeout(BUCKET_USAGE_TIMEOUT, usage::fetch(metadata, &config, None)).await
         {
-            page.add_buckets(&bucket_usage);
+            page.add_bucket_usage(&bucket_usage);
         }
     }
 }
 
 /// Returns the metrics sockets of this machine's gateways: all gateways of a `tenfour up` cluster,
 /// or the one gateway in the `--config` file.
-pub fn gateway_sockets(cluster: &ClusterArguments) -> Result<Vec<PathBuf>> {
+pub fn gateway_metrics_sockets(cluster: &ClusterLocation) -> Result<Vec<PathBuf>> {
     let Some(config_path) = &cluster.config else {
         return counter_sockets(&cluster.data);
     };
@@ -167,11 +167,11 @@ pub fn gateway_sockets(cluster: &ClusterArguments) -> Result<Vec<PathBuf>> {
 }
 
 /// Scrapes once, without per-bucket metrics, and returns the page in Prometheus text format.
-pub async fn scrape_once(cluster: &ClusterArguments) -> Result<String> {
+pub async fn scrape_once(cluster: &ClusterLocation) -> Result<String> {
     let section = cluster.load_cluster_section()?;
     let exporter = Exporter {
         cluster: cluster.clone(),
-        section,
+        cluster_section: section,
         metadata: OnceCell::new(),
         max_buckets: 0,
     };

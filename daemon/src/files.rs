@@ -67,7 +67,7 @@ pub fn write_private_text(path: &Path, text: &str) -> Result<()> {
 
 /// Like [`write_private_text`], but safe for concurrent writers. When run as root, gives the file
 /// the same owner as its directory.
-pub fn replace_private_text(path: &Path, text: &str) -> Result<()> {
+pub fn write_private_text_concurrently(path: &Path, text: &str) -> Result<()> {
     let error_context = || format!("failed to write {}", path.display());
     let dir = parent_dir(path);
     let mut file = NamedTempFile::new_in(dir).with_context(error_context)?;

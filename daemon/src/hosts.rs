@@ -20,7 +20,7 @@ pub fn listen_address(host_port: &HostPort) -> Result<SocketAddr> {
 
 /// Like `listen_address`, for a service that authenticates its peers. Returns the wildcard
 /// address if the machine's own name resolves only to loopback.
-pub fn cluster_listen_address(host_port: &HostPort) -> Result<SocketAddr> {
+pub fn listen_address_or_wildcard(host_port: &HostPort) -> Result<SocketAddr> {
     match host_port {
         HostPort::Ip(address) => Ok(*address),
         HostPort::Name(name) => {

@@ -19,7 +19,7 @@ const CONNECTIONS_MAX: usize = 32;
 /// Pause after a failed `accept(2)`.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-pub(crate) type Reply = Response<Full<Bytes>>;
+pub(crate) type HttpResponse = Response<Full<Bytes>>;
 
 /// Serves the result of `render_page` at `path` until this future is dropped. Other requests get a
 /// 404 response with `not_found_text` as its body.
@@ -27,7 +27,7 @@ pub(crate) async fn serve(
     listener: &TcpListener,
     path: &str,
     not_found_text: &'static str,
-    render_page: impl AsyncFn() -> Reply,
+    render_page: impl AsyncFn() -> HttpResponse,
 ) {
     let render_page = &render_page;
     let connections = stream::unfold((), |()| async { Some((accept(listener).await, ())) });
@@ -38,7 +38,7 @@ pub(crate) async fn serve(
         .await;
 }
 
-pub(crate) fn text_response(status: StatusCode, text: impl Into<Bytes>) -> Reply {
+pub(crate) fn text_response(status: StatusCode, text: impl Into<Bytes>) -> HttpResponse {
     let mut response = Response::new(Full::new(text.into()));
     *response.status_mut() = status;
     response
@@ -57,7 +57,7 @@ async fn serve_connection(
     stream: TcpStream,
     path: &str,
     not_found_text: &'static str,
-    render_page: &impl AsyncFn() -> Reply,
+    render_page: &impl AsyncFn() -> HttpResponse,
 ) {
     let service = service_fn(async |request: Request<Incoming>| {
         let is_page_request =

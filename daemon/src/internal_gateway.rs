@@ -1,7 +1,7 @@
 //! An in-process gateway through which admin commands access the nodes. It serves no clients.
 
 use crate::config::ClusterSection;
-use crate::process::shutdown_signal;
+use crate::process::wait_for_shutdown_signal;
 use anyhow::{Result, bail};
 use tenfour_gateway::jobs::COMMAND_GATEWAY_SUFFIX;
 use tenfour_gateway::{Gateway, GatewayConfig};
@@ -43,7 +43,7 @@ pub async fn with_gateway<T>(
     config.name.push_str(COMMAND_GATEWAY_SUFFIX);
     // Listen for signals in a separate task, so that a signal is not missed while the gateway
     // starts.
-    let signal_task = tokio::spawn(shutdown_signal(false));
+    let signal_task = tokio::spawn(wait_for_shutdown_signal(false));
     let gateway = Gateway::start(config).await?;
     let outcome = tokio::select! {
         outcome = work(&gateway) => outcome,

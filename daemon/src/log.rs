@@ -92,7 +92,7 @@ impl LogFormat {
 }
 
 /// Applies the `log_level` and `log_format` options. Unset options fall back to the environment.
-pub fn reconfigure(level: Option<&str>, format: Option<LogFormat>) -> Result<()> {
+pub fn apply_log_options(level: Option<&str>, format: Option<LogFormat>) -> Result<()> {
     let filter = match level {
         Some(level) => parse_filter("log_level", level)?,
         None => parse_filter(
@@ -128,7 +128,7 @@ pub fn init(level: &str) -> Result<()> {
         .with_writer(std::io::stderr)
         .with_ansi(false)
         .map_event_format(|inner| LineFormatter {
-            inner,
+            text_formatter: inner,
             has_priority_prefix,
             is_json: &IS_JSON,
         });
@@ -162,7 +162,7 @@ pub fn report_error(text: &str) {
 
 fn write_to_stderr(level: Level, text: &str) {
     let text = if IS_JSON.load(Ordering::Relaxed) {
-        as_json(
+        format_json_event(
             level,
             "tenfour",
             Map::from_iter([(MESSAGE_FIELD.to_owned(), text.into())]),
@@ -211,7 +211,7 @@ fn with_priority_prefix(level: Level, text: &str) -> String {
 
 /// Formats events as text or JSON, with an optional priority prefix.
 struct LineFormatter<F> {
-    inner: F,
+    text_formatter: F,
     has_priority_prefix: bool,
     is_json: &'static AtomicBool,
 }
@@ -233,13 +233,13 @@ where
             *event.metadata().level(),
         );
         if !self.has_priority_prefix && !is_json {
-            return self.inner.format_event(context, writer, event);
+            return self.text_formatter.format_event(context, writer, event);
         }
         let mut text = String::new();
         if is_json {
             let mut fields = EventFields::default();
             event.record(&mut fields);
-            text = as_json(
+            text = format_json_event(
                 level,
                 event.metadata().target(),
                 fields.0,
@@ -247,7 +247,7 @@ where
             );
             text.push('\n');
         } else {
-            self.inner
+            self.text_formatter
                 .format_event(context, Writer::new(&mut text), event)?;
         }
         writer.write_str(&if self.has_priority_prefix {
@@ -304,7 +304,7 @@ where
 }
 
 /// Formats an event as a JSON object, without a trailing newline.
-fn as_json(
+fn format_json_event(
     level: Level,
     target: &str,
     mut fields: Map<String, Value>,
@@ -348,7 +348,8 @@ fn parse_filter(option_name: &str, directives: &str) -> Result<Targets> {
         filter = match target {
             Some(target) if target.split("::").next() == Some(SUPPRESSED_TARGET) => filter,
             Some(target) => {
-                inherited_filter.extend(inherited_targets(target).map(|target| (target, level)));
+                inherited_filter
+                    .extend(targets_in_split_crates(target).map(|target| (target, level)));
                 filter.with_target(target, level)
             }
             None => filter.with_default(level),
@@ -363,7 +364,7 @@ fn parse_filter(option_name: &str, directives: &str) -> Result<Targets> {
 
 /// Returns the equivalents of `target` in the crates that were split from its crate. For example,
 /// `tenfour_cli::process` yields `tenfour_daemon::process`.
-fn inherited_targets(target: &str) -> impl Iterator<Item = String> {
+fn targets_in_split_crates(target: &str) -> impl Iterator<Item = String> {
     let (target_crate, module_path) = target.split_at(target.find("::").unwrap_or(target.len()));
     let split_crates = SPLIT_CRATES
         .iter()
@@ -420,7 +421,7 @@ mod tests {
                 .with_ansi(false)
                 .without_time()
                 .map_event_format(|inner| LineFormatter {
-                    inner,
+                    text_formatter: inner,
                     has_priority_prefix,
                     is_json: &TEXT_FORMAT,
                 });
@@ -452,7 +453,7 @@ mod tests {
             .with_writer(move || SharedBuffer(Arc::clone(&buffer)))
             .with_ansi(false)
             .map_event_format(|inner| LineFormatter {
-                inner,
+                text_formatter: inner,
                 has_priority_prefix: true,
                 is_json: &JSON_FORMAT,
             });
@@ -489,7 +490,7 @@ mod tests {
     }
 
     #[test]
-    fn libraries_are_quiet_unless_named() {
+    fn noisy_libraries_stay_quiet_unless_filter_names_them() {
         assert!(
             !parse_filter(FILTER_ENV_VAR, "debug")
                 .unwrap()

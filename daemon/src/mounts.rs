@@ -129,7 +129,7 @@ pub fn find_missing_mount(
 
 /// Fails if `/etc/fstab` or a systemd unit declares a mount point at or above `dir`, and nothing is
 /// mounted there.
-pub fn require_declared_mounts(dir: &Path) -> Result<()> {
+pub fn require_declared_mounts_present(dir: &Path) -> Result<()> {
     DirLocation::new(Path::new("/"), dir)
         .map_or(Ok(()), |location| location.check_declared_mounts())
 }
@@ -211,23 +211,25 @@ impl<'a> DirLocation<'a> {
         };
         let depth = relative_path.components().count();
         let mut ancestors_below_mount_parent = self.dir.ancestors().take(depth).enumerate();
-        match ancestors_below_mount_parent.find(|(_, path)| join_root(self.root, path).exists()) {
+        match ancestors_below_mount_parent
+            .find(|(_, path)| path_under_root(self.root, path).exists())
+        {
             None => depth > 0,
             Some((0, _)) if depth > 1 => false,
-            Some((_, path)) => fs::read_dir(join_root(self.root, path))
+            Some((_, path)) => fs::read_dir(path_under_root(self.root, path))
                 .is_ok_and(|mut entries| entries.next().is_none()),
         }
     }
 }
 
-fn join_root(root: &Path, path: &Path) -> PathBuf {
+fn path_under_root(root: &Path, path: &Path) -> PathBuf {
     root.join(path.strip_prefix("/").unwrap_or(path))
 }
 
 /// Resolves the symlinks in the existing part of an absolute path.
 fn resolve_symlinks(root: &Path, path: &Path) -> PathBuf {
     let resolved_path = path.ancestors().find_map(|ancestor| {
-        let real_path = join_root(root, ancestor).canonicalize().ok()?;
+        let real_path = path_under_root(root, ancestor).canonicalize().ok()?;
         let real_path = Path::new("/").join(real_path.strip_prefix(root).ok()?);
         Some(
             real_path
@@ -278,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn directory_is_on_the_nearest_file_system() {
+    fn directory_belongs_to_deepest_enclosing_mount() {
         let mounts = read_mounts(mock_host_root().path());
         let device_of = |dir: &str| find_mount(&mounts, Path::new(dir)).unwrap().device.as_str();
         assert_eq!(
@@ -301,7 +303,7 @@ mod tests {
                 .check_mounted()
                 .is_ok()
         };
-        let dirs_on_declared_mounts = [
+        let dirs_on_missing_declared_mounts = [
             "/srv/disk-2",
             "/srv/disk-2/tenfour",
             "/link/tenfour",
@@ -314,7 +316,7 @@ mod tests {
             "/mnt/disk-9/tenfour",
             "/media/a",
         ];
-        for dir in dirs_on_declared_mounts
+        for dir in dirs_on_missing_declared_mounts
             .into_iter()
             .chain(dirs_below_mount_parents)
         {

@@ -25,7 +25,7 @@ pub struct WidthSummary {
 }
 
 impl WidthSummary {
-    fn add(&mut self, row: &StripeRow, intact_count: usize) {
+    fn add_stripe(&mut self, row: &StripeRow, intact_count: usize) {
         let missing_count = row.shape().total_shards().saturating_sub(intact_count);
         self.stripes += 1;
         self.full_width_stripes += usize::from(missing_count == 0);
@@ -52,7 +52,7 @@ pub async fn verify_all(gateway: &Gateway) -> Result<WidthSummary> {
 
 /// Makes the nodes verify every shard of the stripes in `rows`. Stripes that were deleted after
 /// their rows were read are not counted.
-pub async fn verify_widths(gateway: &Gateway, rows: &[StripeRow]) -> Result<WidthSummary> {
+pub async fn verify_stripes(gateway: &Gateway, rows: &[StripeRow]) -> Result<WidthSummary> {
     let mut summary = WidthSummary::default();
     verify_rows(gateway, rows, &mut summary).await?;
     Ok(summary)
@@ -82,7 +82,7 @@ async fn verify_rows(
         fully_intact_rows
             .into_iter()
             .chain(confirmed_degraded_rows)
-            .for_each(|(row, intact_count)| summary.add(&row, intact_count));
+            .for_each(|(row, intact_count)| summary.add_stripe(&row, intact_count));
         rows = rows_to_recheck.into_iter().map(|(row, _)| row).collect();
     }
     Ok(())
@@ -97,7 +97,7 @@ fn count_reachable_shards(map: &ClusterMap, row: &StripeRow) -> usize {
             .is_some_and(|node| node.state == NodeState::Up)
     };
     let is_reachable = |index: &ShardIndex| {
-        map.holders(row, *index)
+        map.shard_locations(row, *index)
             .any(|disk| map.node_of(disk).is_some_and(is_up))
     };
     row.shards().filter(is_reachable).count()

@@ -18,7 +18,7 @@ pub fn backing_disk(root: &HostRoot, mount: &Mount) -> Option<BlockDevice> {
     let name = device_dir.file_name()?.to_string_lossy().into_owned();
     Some(BlockDevice {
         name,
-        partition: HostRoot::new(partition_dir),
+        partition_sysfs_dir: HostRoot::new(partition_dir),
         device: HostRoot::new(device_dir),
     })
 }
@@ -29,7 +29,7 @@ pub struct BlockDevice {
     pub name: String,
     /// The sysfs directory of the mounted partition, or of the disk if the mount uses the whole
     /// disk.
-    pub partition: HostRoot,
+    pub partition_sysfs_dir: HostRoot,
     /// The sysfs directory of the whole disk.
     pub device: HostRoot,
 }

@@ -214,7 +214,7 @@ mod tests {
     /// The loopback device does not support DCB, so the kernel rejects a well-formed request with
     /// `EOPNOTSUPP` (or `EPERM`), and not as malformed.
     #[test]
-    fn kernel_accepts_the_request() {
+    fn kernel_can_parse_the_request() {
         let errno = query_traffic_classes("lo").unwrap_err().raw_os_error();
         assert!(
             [Some(libc::EOPNOTSUPP), Some(libc::EPERM)].contains(&errno),

@@ -3,7 +3,7 @@
 use super::root::HostRoot;
 pub use tenfour_rdma::{PortKind as Kind, RdmaPort};
 
-pub fn ports(root: &HostRoot) -> Vec<RdmaPort> {
+pub fn list_rdma_ports(root: &HostRoot) -> Vec<RdmaPort> {
     tenfour_rdma::list_ports(&root.path(""))
 }
 
@@ -70,7 +70,7 @@ mod tests {
     #[test]
     fn port_is_read_from_sysfs() {
         let (_dir, root) = fake_host(HEALTHY_CARD_FILES);
-        let [port] = &ports(&root)[..] else {
+        let [port] = &list_rdma_ports(&root)[..] else {
             panic!("expected exactly one port")
         };
         assert_eq!(

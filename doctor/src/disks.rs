@@ -13,13 +13,13 @@ use std::path::Path;
 use tenfour_daemon::files::{filesystem_size_bytes, free_bytes};
 use tenfour_daemon::mounts::{Mount, find_missing_mount, find_mount, read_mounts};
 use tenfour_node::disk::BLOCK_BYTES;
-use tenfour_node::store::SUPERBLOCK;
+use tenfour_node::store::SUPERBLOCK_FILE_NAME;
 use tenfour_report::units::ByteSize;
 
 const TOPIC: &str = "disks";
 /// Minimum free space of a metadata replica. Below this, the replica's writes will soon fail.
 const METADATA_FREE_BYTES_MIN: u64 = 1 << 30;
-const NETWORK_FILE_SYSTEMS: [&str; 6] = ["nfs", "nfs4", "cifs", "fuse", "ceph", "9p"];
+const NON_LOCAL_FILE_SYSTEMS: [&str; 6] = ["nfs", "nfs4", "cifs", "fuse", "ceph", "9p"];
 
 /// Runs all disk checks.
 pub fn check(root: &HostRoot, host_config: &HostConfig) -> Vec<Finding> {
@@ -48,7 +48,7 @@ pub fn check(root: &HostRoot, host_config: &HostConfig) -> Vec<Finding> {
                     .or_default()
                     .push(dir_path);
             }
-            findings.extend(check_dir(root, role, disk, mount));
+            findings.extend(check_dir_ownership_and_space(root, role, disk, mount));
             if !checked_mounts.contains(&mount) {
                 findings.extend(check_file_system(root, mount));
                 checked_mounts.push(mount);
@@ -94,7 +94,7 @@ fn check_disk_is_mounted(root: &HostRoot, disk: &Disk, mount: &Mount) -> Option<
     let oversized_capacity = disk
         .capacity
         .filter(|capacity| filesystem_bytes > 0 && capacity / 8 * 7 > filesystem_bytes)?;
-    if !root.is_absent(disk.dir.join(SUPERBLOCK)) {
+    if !root.is_absent(disk.dir.join(SUPERBLOCK_FILE_NAME)) {
         return None;
     }
     let text = format!(
@@ -109,7 +109,12 @@ fn check_disk_is_mounted(root: &HostRoot, disk: &Disk, mount: &Mount) -> Option<
     )))
 }
 
-fn check_dir(root: &HostRoot, role: &Role, disk: &Disk, mount: &Mount) -> Vec<Finding> {
+fn check_dir_ownership_and_space(
+    root: &HostRoot,
+    role: &Role,
+    disk: &Disk,
+    mount: &Mount,
+) -> Vec<Finding> {
     let (dir_path, path_under_root) = (disk.dir.display(), root.path(&disk.dir));
     let mut findings = Vec::new();
     if mount.mount_point.parent().is_none() && role.name == "node" {
@@ -161,7 +166,7 @@ fn check_dir(root: &HostRoot, role: &Role, disk: &Disk, mount: &Mount) -> Vec<Fi
     else {
         return findings;
     };
-    let is_unformatted = root.is_absent(disk.dir.join(SUPERBLOCK));
+    let is_unformatted = root.is_absent(disk.dir.join(SUPERBLOCK_FILE_NAME));
     findings.push(match disk.capacity {
         Some(capacity) if is_unformatted && capacity / 8 * 7 > available_bytes => {
             let text = format!(
@@ -214,7 +219,7 @@ fn check_file_system(root: &HostRoot, mount: &Mount) -> Vec<Finding> {
                 mount.fs_type
             ),
         ));
-    } else if NETWORK_FILE_SYSTEMS
+    } else if NON_LOCAL_FILE_SYSTEMS
         .iter()
         .any(|fs_type| mount.fs_type == *fs_type || mount.fs_type.starts_with("fuse."))
     {
@@ -304,7 +309,7 @@ fn check_file_system(root: &HostRoot, mount: &Mount) -> Vec<Finding> {
         );
     }
     if disk
-        .partition
+        .partition_sysfs_dir
         .read_number("alignment_offset")
         .is_some_and(|offset| offset > 0)
     {

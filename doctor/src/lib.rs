@@ -130,13 +130,16 @@ fn config_error_finding(error: &anyhow::Error) -> Finding {
     }
 }
 
-/// Runs all checks of one host. `query_classes` returns a network interface's DCB settings.
+/// Runs all checks of one host. `query_dcb_settings` returns a network interface's DCB settings.
 fn run_checks(
     root: &HostRoot,
     host_config: &HostConfig,
-    query_classes: impl Fn(&str) -> io::Result<TrafficClasses>,
+    query_dcb_settings: impl Fn(&str) -> io::Result<TrafficClasses>,
 ) -> Vec<Finding> {
-    let (ports, processes) = (devices::ports(root), processes::list_processes(root));
+    let (ports, processes) = (
+        devices::list_rdma_ports(root),
+        processes::list_processes(root),
+    );
     let mut all_findings = Vec::new();
     if host_config.roles.is_empty() {
         let text = "no process is configured for this host, so ports, disks and limits were not checked \
@@ -151,7 +154,7 @@ fn run_checks(
         root,
         &ports,
         host_config.traffic_class(),
-        query_classes,
+        query_dcb_settings,
     ));
     all_findings.extend(pci::check(root, &ports));
     all_findings.extend(limits::check(

@@ -30,7 +30,7 @@ struct Limits {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum LimitSource {
     /// A running process that belongs to tenfour's systemd service.
-    Process,
+    RunningService,
     /// The systemd unit file, used when the process is not running.
     UnitFile,
     /// The login shell's limits, which a manually started process inherits.
@@ -71,13 +71,13 @@ fn read_role_limits(root: &HostRoot, role: &Role, processes: &[Process]) -> Opti
     if let Some(process) = running_process {
         let pid = process.pid.to_string();
         let is_tenfour_unit = process
-            .service(root)
+            .systemd_service(root)
             .is_some_and(|service| service.starts_with("tenfour@"));
         let limits = read_process_limits(
             root,
             &pid,
             if is_tenfour_unit {
-                LimitSource::Process
+                LimitSource::RunningService
             } else {
                 LimitSource::Shell
             },
@@ -89,7 +89,7 @@ fn read_role_limits(root: &HostRoot, role: &Role, processes: &[Process]) -> Opti
         };
         return Some(Limits { memlock, ..limits });
     }
-    read_service_limits(root, role.name)
+    read_unit_file_limits(root, role.name)
         .or_else(|| read_process_limits(root, "self", LimitSource::Shell))
 }
 
@@ -120,7 +120,7 @@ fn has_cap_ipc_lock(root: &HostRoot, pid: &str) -> bool {
 }
 
 /// Reads the limits from the systemd unit and its drop-in files.
-fn read_service_limits(root: &HostRoot, role_name: &str) -> Option<Limits> {
+fn read_unit_file_limits(root: &HostRoot, role_name: &str) -> Option<Limits> {
     let unit_names = [
         "tenfour@.service".to_owned(),
         format!("tenfour@{role_name}.service"),
@@ -175,17 +175,20 @@ fn parse_limit(text: &str) -> Option<u64> {
 fn check_memlock(role: &Role, limits: Limits, needs_rdma: bool) -> Option<Finding> {
     let Role {
         name: role_name,
-        registered_bytes,
+        rdma_registered_bytes: registered_bytes,
         ..
     } = *role;
-    let text = format!(
+    let message_prefix = format!(
         "an RDMA device locks {} of the {role_name}'s memory, and its memlock limit allows",
         ByteSize(registered_bytes)
     );
     let finding = if limits.memlock >= registered_bytes {
-        Finding::ok(TOPIC, format!("{text} this amount"))
+        Finding::ok(TOPIC, format!("{message_prefix} this amount"))
     } else {
-        let finding = Finding::fatal(TOPIC, format!("{text} {}", ByteSize(limits.memlock)));
+        let finding = Finding::fatal(
+            TOPIC,
+            format!("{message_prefix} {}", ByteSize(limits.memlock)),
+        );
         let finding = if needs_rdma {
             finding
         } else {
@@ -249,7 +252,7 @@ fn with_limit_fix(
             "mkdir -p {drop_in_dir} && printf '[Service]\\n{systemd_option}=infinity\\n' > {drop_in_dir}/{limit_name}.conf"
         ))
         .with_fix("systemctl daemon-reload");
-    if source == LimitSource::Process {
+    if source == LimitSource::RunningService {
         finding.with_fix(format!("systemctl restart tenfour@{role_name}"))
     } else {
         finding
@@ -264,7 +267,7 @@ fn check_huge_pages(
     let registered_bytes: u64 = host_config
         .roles
         .iter()
-        .map(|role| role.registered_bytes)
+        .map(|role| role.rdma_registered_bytes)
         .sum();
     let free_huge_page_bytes = root
         .read_meminfo("HugePages_Free")?
@@ -363,7 +366,7 @@ mod tests {
         let role = Role {
             name: "node",
             memory_bytes,
-            registered_bytes: memory_bytes,
+            rdma_registered_bytes: memory_bytes,
             file_descriptor_count: 2000,
             ..Role::default()
         };

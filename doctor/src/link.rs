@@ -103,10 +103,10 @@ fn no_device_finding(root: &HostRoot, needs_rdma: bool) -> Finding {
     }
 }
 
-fn check_inactive_port(root: &HostRoot, port: &RdmaPort, has_active_port: bool) -> Finding {
+fn check_inactive_port(root: &HostRoot, port: &RdmaPort, host_has_active_port: bool) -> Finding {
     let read_attribute = |name: &str| root.read_text(port.sysfs_path(name)).unwrap_or_default();
     let (state, physical_state) = (read_attribute("state"), read_attribute("phys_state"));
-    let (reason, command) = match (port.kind, &port.interface) {
+    let (reason, fix_command) = match (port.kind, &port.interface) {
         (Kind::InfiniBand, _) if state.contains("INIT") => (
             "no subnet manager has configured the port: start a subnet manager on a host or \
              switch in the network",
@@ -129,13 +129,13 @@ fn check_inactive_port(root: &HostRoot, port: &RdmaPort, has_active_port: bool) 
         "{} is not active ({state}, {physical_state}): {reason}",
         port.name()
     );
-    let finding = if has_active_port {
+    let finding = if host_has_active_port {
         Finding::warning(TOPIC, text)
     } else {
         Finding::fatal(TOPIC, text)
     };
-    match command {
-        Some(command) => finding.with_fix(command),
+    match fix_command {
+        Some(fix_command) => finding.with_fix(fix_command),
         None => finding,
     }
 }
@@ -210,7 +210,9 @@ fn check_gids(root: &HostRoot, port: &RdmaPort) -> Vec<Finding> {
                 .with_fix(format!("ip address add ADDRESS/BITS dev {interface}")),
         );
     } else {
-        let text = format!("{port_name} has no RoCE v2 GID, but tenfour requires RoCE v2 (v1 is not routable)");
+        let text = format!(
+            "{port_name} has no RoCE v2 GID, but tenfour requires RoCE v2 (v1 is not routable)"
+        );
         findings.push(
             Finding::fatal(TOPIC, text)
                 .with_fix(format!("ip address add ADDRESS/BITS dev {interface}")),
@@ -247,7 +249,7 @@ fn check_pcie_slot(root: &HostRoot, port: &RdmaPort) -> Option<Finding> {
     let degraded_speed = read_link_speed("current")
         .zip(read_link_speed("max"))
         .filter(|(current_speed, max_speed)| current_speed < max_speed);
-    let degraded_link_text = match degraded_speed {
+    let degraded_pcie_text = match degraded_speed {
         _ if current_lanes < max_lanes => {
             format!("{current_lanes} of its {max_lanes} PCI Express lanes")
         }
@@ -257,7 +259,7 @@ fn check_pcie_slot(root: &HostRoot, port: &RdmaPort) -> Option<Finding> {
         None => return None,
     };
     let text = format!(
-        "the card of {} uses only {degraded_link_text}: try another slot, or check the slot's BIOS settings",
+        "the card of {} uses only {degraded_pcie_text}: try another slot, or check the slot's BIOS settings",
         port.name()
     );
     Some(Finding::warning(TOPIC, text))
@@ -272,13 +274,13 @@ fn check_listen_addresses(ports: &[RdmaPort], host_config: &HostConfig) -> Vec<F
     }
     let mut findings = Vec::new();
     // Gateways and clients connect to different listeners of a node, so each needs an RDMA address.
-    let services = host_config.roles.iter().flat_map(|role| {
+    let endpoint_groups = host_config.roles.iter().flat_map(|role| {
         [
             (role.name, "", &role.endpoints),
             (role.name, " for clients", &role.client_endpoints),
         ]
     });
-    for (role_name, purpose, endpoints) in services {
+    for (role_name, purpose_suffix, endpoints) in endpoint_groups {
         let mut listen_addresses = endpoints
             .iter()
             .filter(|endpoint| endpoint.is_rdma)
@@ -290,7 +292,7 @@ fn check_listen_addresses(ports: &[RdmaPort], host_config: &HostConfig) -> Vec<F
         let is_rdma_address = |(address, _): (IpAddr, bool)| {
             address.is_unspecified() || rdma_addresses.contains(&address)
         };
-        let Some((address, is_tcp)) = first_address.filter(|candidate| {
+        let Some((address, also_accepts_tcp)) = first_address.filter(|candidate| {
             !is_rdma_address(*candidate) && !listen_addresses.any(is_rdma_address)
         }) else {
             continue;
@@ -299,10 +301,10 @@ fn check_listen_addresses(ports: &[RdmaPort], host_config: &HostConfig) -> Vec<F
             rdma_addresses.iter().map(ToString::to_string).collect();
         let rdma_address_list = rdma_address_texts.join(", ");
         let text = format!(
-            "the {role_name} listens{purpose} on {address}, which is not an address of an RDMA \
+            "the {role_name} listens{purpose_suffix} on {address}, which is not an address of an RDMA \
              device: configure it to listen on {rdma_address_list}"
         );
-        findings.push(if is_tcp {
+        findings.push(if also_accepts_tcp {
             Finding::warning(
                 TOPIC,
                 format!("{text}, or it will be reachable over TCP only"),
@@ -317,16 +319,16 @@ fn check_listen_addresses(ports: &[RdmaPort], host_config: &HostConfig) -> Vec<F
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::devices::{HEALTHY_CARD_FILES, ports};
+    use crate::devices::{HEALTHY_CARD_FILES, list_rdma_ports};
     use crate::finding::{Severity, find_by_prefix};
     use crate::roles::{ListenEndpoint, Role};
     use crate::root::fake_host;
 
     const PORT_DIR: &str = "sys/class/infiniband/mlx5_0/ports/1";
 
-    fn run_checks(overrides: &[(&str, &str)], host_config: &HostConfig) -> Vec<Finding> {
-        let (_dir, root) = fake_host(&[HEALTHY_CARD_FILES, overrides].concat());
-        check(&root, &ports(&root), host_config)
+    fn run_checks(file_overrides: &[(&str, &str)], host_config: &HostConfig) -> Vec<Finding> {
+        let (_dir, root) = fake_host(&[HEALTHY_CARD_FILES, file_overrides].concat());
+        check(&root, &list_rdma_ports(&root), host_config)
     }
 
     #[test]
@@ -407,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_device_is_fatal_only_if_required() {
+    fn missing_device_is_fatal_only_if_rdma_is_required() {
         let (_dir, root) = fake_host(&[]);
         assert_eq!(
             check(&root, &[], &HostConfig::default())[0].severity,

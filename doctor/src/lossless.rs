@@ -21,13 +21,13 @@ const LOSS_COUNTERS: [&str; 5] = [
 ];
 
 /// Runs all checks. `traffic_class` is the IP traffic class (ToS) byte of RDMA packets; its upper
-/// six bits are the DSCP. `query_classes` returns an interface's Data Center Bridging (DCB)
+/// six bits are the DSCP. `query_dcb_settings` returns an interface's Data Center Bridging (DCB)
 /// settings.
 pub fn check(
     root: &HostRoot,
     ports: &[RdmaPort],
     traffic_class: u8,
-    query_classes: impl Fn(&str) -> io::Result<TrafficClasses>,
+    query_dcb_settings: impl Fn(&str) -> io::Result<TrafficClasses>,
 ) -> Vec<Finding> {
     let mut findings = Vec::new();
     for port in ports.iter().filter(|port| port.kind == Kind::Roce) {
@@ -38,7 +38,7 @@ pub fn check(
                     root,
                     interface,
                     traffic_class >> 2,
-                    query_classes(interface),
+                    query_dcb_settings(interface),
                 ));
                 findings.extend(congestion_counters_finding(root, port));
             }
@@ -92,14 +92,14 @@ fn check_card_qos(
     root: &HostRoot,
     interface: &str,
     dscp: u8,
-    classes_result: io::Result<TrafficClasses>,
+    dcb_settings_result: io::Result<TrafficClasses>,
 ) -> Vec<Finding> {
     // If NVIDIA's driver package is installed, it provides `mlnx_qos` and shows the trust mode in
     // sysfs. With the in-kernel driver, the card trusts DSCP as soon as at least one DSCP value is
     // mapped to a priority (kernel commit "net/mlx5e: Add dcbnl dscp to priority support").
     let has_mlnx_qos = root.exists("usr/bin/mlnx_qos");
     let trust_mode = root.read_text(format!("sys/class/net/{interface}/qos/trust"));
-    let classes = match classes_result {
+    let dcb_settings = match dcb_settings_result {
         Ok(classes) => classes,
         Err(error) => {
             let text = format!(
@@ -109,9 +109,10 @@ fn check_card_qos(
             return vec![Finding::unchecked(TOPIC, text)];
         }
     };
-    let mapped_priority = classes.dscp_to_priority.get(&dscp).copied();
-    let trusts_dscp =
-        trust_mode.map_or(!classes.dscp_to_priority.is_empty(), |mode| mode == "dscp");
+    let mapped_priority = dcb_settings.dscp_to_priority.get(&dscp).copied();
+    let trusts_dscp = trust_mode.map_or(!dcb_settings.dscp_to_priority.is_empty(), |mode| {
+        mode == "dscp"
+    });
     let priority = mapped_priority
         .filter(|priority| trusts_dscp && *priority > 0)
         .unwrap_or(PRIORITY_RECOMMENDED);
@@ -135,12 +136,12 @@ fn check_card_qos(
             format!("{interface} maps RDMA packets (DSCP {dscp}) to priority {priority}"),
         ));
     }
-    let (pauses_sent, pauses_received) = classes
+    let (pauses_sent, pauses_received) = dcb_settings
         .pause_frames
         .get(usize::from(priority))
         .copied()
         .unwrap_or_default();
-    match classes.pfc_priorities {
+    match dcb_settings.pfc_priorities {
         None => findings.push(Finding::unchecked(
             TOPIC,
             format!("cannot read the PFC settings of {interface}: its driver does not report them"),
@@ -157,12 +158,12 @@ fn check_card_qos(
                 "{interface} has PFC disabled for priority {priority}: under congestion, packets \
                  are dropped and retransmitted"
             );
-            let pfc_flags = (0..8)
+            let pfc_enable_list = (0..8)
                 .map(|flag_priority| if flag_priority == priority { "1" } else { "0" })
                 .collect::<Vec<_>>()
                 .join(",");
             findings.push(Finding::warning(TOPIC, text).with_fix(match has_mlnx_qos {
-                true => format!("mlnx_qos -i {interface} --pfc {pfc_flags}"),
+                true => format!("mlnx_qos -i {interface} --pfc {pfc_enable_list}"),
                 false => format!("dcb pfc set dev {interface} prio-pfc {priority}:on"),
             }));
         }
@@ -225,20 +226,20 @@ fn congestion_counters_finding(root: &HostRoot, port: &RdmaPort) -> Option<Findi
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::devices::{HEALTHY_CARD_FILES, ports};
+    use crate::devices::{HEALTHY_CARD_FILES, list_rdma_ports};
     use crate::finding::{Severity, find_by_prefix};
     use crate::root::fake_host;
     use std::collections::BTreeMap;
 
     fn run_checks(files: &[(&str, &str)], classes: &TrafficClasses) -> Vec<Finding> {
         let (_dir, root) = fake_host(&[HEALTHY_CARD_FILES, files].concat());
-        check(&root, &ports(&root), 106, |interface| {
+        check(&root, &list_rdma_ports(&root), 106, |interface| {
             assert_eq!(interface, "eth1");
             Ok(classes.clone())
         })
     }
 
-    fn healthy_classes() -> TrafficClasses {
+    fn healthy_dcb_settings() -> TrafficClasses {
         TrafficClasses {
             pfc_priorities: Some(8),
             dscp_to_priority: BTreeMap::from([(26, 3)]),
@@ -256,7 +257,7 @@ mod tests {
                 "0",
             ),
         ];
-        let findings = run_checks(&files, &healthy_classes());
+        let findings = run_checks(&files, &healthy_dcb_settings());
         assert!(
             findings.len() > 3
                 && findings
@@ -319,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn custom_priority_is_used_and_missing_data_is_reported() {
+    fn mapped_priority_is_checked_and_unreadable_dcb_settings_are_reported() {
         let custom_priority_classes = TrafficClasses {
             pfc_priorities: Some(8),
             dscp_to_priority: BTreeMap::from([(26, 5)]),
@@ -333,20 +334,20 @@ mod tests {
             .severity,
             Severity::Warning
         );
-        let default_priority_classes = TrafficClasses {
+        let priority_zero_classes = TrafficClasses {
             dscp_to_priority: BTreeMap::from([(26, 0)]),
-            ..healthy_classes()
+            ..healthy_dcb_settings()
         };
         assert_eq!(
             find_by_prefix(
-                &run_checks(&[], &default_priority_classes),
+                &run_checks(&[], &priority_zero_classes),
                 "eth1 gives RDMA packets (DSCP 26)"
             )
             .commands,
             ["dcb app replace dev eth1 dscp-prio 26:3"]
         );
         let (_dir, root) = fake_host(HEALTHY_CARD_FILES);
-        let unsupported_findings = check(&root, &ports(&root), 106, |_| {
+        let unsupported_findings = check(&root, &list_rdma_ports(&root), 106, |_| {
             Err(io::ErrorKind::Unsupported.into())
         });
         assert_eq!(

@@ -19,14 +19,15 @@ const CAPABILITIES_MAX: usize = 960;
 
 /// Runs all PCI checks.
 pub fn check(root: &HostRoot, ports: &[RdmaPort]) -> Vec<Finding> {
-    let mut cards: Vec<&RdmaPort> = ports.iter().filter(|port| !port.is_software).collect();
-    cards.dedup_by_key(|port| &port.device);
-    let mut findings: Vec<Finding> = cards
+    let mut one_port_per_card: Vec<&RdmaPort> =
+        ports.iter().filter(|port| !port.is_software).collect();
+    one_port_per_card.dedup_by_key(|port| &port.device);
+    let mut findings: Vec<Finding> = one_port_per_card
         .iter()
         .filter_map(|card| check_iommu(root, card))
         .collect();
-    if has_gpu(root) && !cards.is_empty() {
-        findings.push(check_peer_memory(root));
+    if has_gpu(root) && !one_port_per_card.is_empty() {
+        findings.push(check_gpudirect_support(root));
         findings.push(check_acs(root));
     }
     findings
@@ -72,7 +73,7 @@ fn has_gpu(root: &HostRoot) -> bool {
 
 /// GPUDirect RDMA needs either DMA-BUF, which NVIDIA's open kernel modules support, or a peer
 /// memory module (docs.nvidia.com, GPUDirect RDMA).
-fn check_peer_memory(root: &HostRoot) -> Finding {
+fn check_gpudirect_support(root: &HostRoot) -> Finding {
     let driver_version = root
         .read_text("proc/driver/nvidia/version")
         .unwrap_or_default();
@@ -163,7 +164,7 @@ fn read_acs_control(config_space: &[u8]) -> Option<u16> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::devices::{HEALTHY_CARD_FILES, ports};
+    use crate::devices::{HEALTHY_CARD_FILES, list_rdma_ports};
     use crate::finding::{Severity, find_by_prefix};
     use crate::root::fake_host;
 
@@ -183,7 +184,7 @@ mod tests {
         if root.exists(BRIDGE_DIR) {
             fs::write(root.path(format!("{BRIDGE_DIR}/config")), config_space).unwrap();
         }
-        check(&root, &ports(&root))
+        check(&root, &list_rdma_ports(&root))
     }
 
     #[test]

@@ -12,7 +12,7 @@ const TOPIC: &str = "ports";
 const TCP_LISTEN: &str = "0A";
 
 /// A listening TCP socket.
-struct Listener {
+struct ListeningSocket {
     address: IpAddr,
     port: u16,
     inode: String,
@@ -43,7 +43,7 @@ fn check_endpoint(
     root: &HostRoot,
     role: &Role,
     endpoint: &ListenEndpoint,
-    listeners: &[Listener],
+    listeners: &[ListeningSocket],
     local_addresses: &[IpAddr],
     processes: &[Process],
 ) -> Finding {
@@ -62,7 +62,7 @@ fn check_endpoint(
         return Finding::fatal(TOPIC, text)
             .with_fix(format!("ip address add {ip}/BITS dev DEVICE"));
     }
-    let is_conflicting = |listener: &&Listener| {
+    let is_conflicting = |listener: &&ListeningSocket| {
         let overlaps = |ip: IpAddr| {
             ip == listener.address || ip.is_unspecified() || listener.address.is_unspecified()
         };
@@ -101,7 +101,7 @@ fn check_endpoint(
                 process.pid
             );
             // Commands that stop the process are commented out, since it may well be in use.
-            Finding::fatal(TOPIC, text).with_fix(match process.service(root) {
+            Finding::fatal(TOPIC, text).with_fix(match process.systemd_service(root) {
                 // For a port published by Docker, only show the container: stopping docker-proxy's
                 // service (Docker itself) would stop every container.
                 _ if process.name == "docker-proxy" => format!("docker ps --filter publish={port}"),
@@ -112,7 +112,7 @@ fn check_endpoint(
     }
 }
 
-fn read_listeners(root: &HostRoot) -> Vec<Listener> {
+fn read_listeners(root: &HostRoot) -> Vec<ListeningSocket> {
     let socket_tables =
         ["proc/net/tcp", "proc/net/tcp6"].map(|file| root.read_text(file).unwrap_or_default());
     socket_tables
@@ -123,12 +123,12 @@ fn read_listeners(root: &HostRoot) -> Vec<Listener> {
 }
 
 /// Parses a line such as `0: 0100007F:2382 00000000:0000 0A …`. The inode is the tenth field.
-fn parse_listener(line: &str) -> Option<Listener> {
+fn parse_listener(line: &str) -> Option<ListeningSocket> {
     let fields: Vec<&str> = line.split_whitespace().collect();
     let (address, port) = fields.get(1)?.split_once(':')?;
     let inode = (*fields.get(9)?).to_owned();
     let port = u16::from_str_radix(port, 16).ok()?;
-    (fields.get(3) == Some(&TCP_LISTEN)).then_some(Listener {
+    (fields.get(3) == Some(&TCP_LISTEN)).then_some(ListeningSocket {
         address: parse_hex_address(address)?,
         port,
         inode,

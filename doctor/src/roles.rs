@@ -39,7 +39,7 @@ pub struct Role {
     /// Memory that the process allocates with its configured options, in bytes.
     pub memory_bytes: u64,
     /// The part of `memory_bytes` that is registered with the RDMA device, and so locked in RAM.
-    pub registered_bytes: u64,
+    pub rdma_registered_bytes: u64,
     /// Number of file descriptors that the process may need.
     pub file_descriptor_count: u64,
 }
@@ -106,9 +106,9 @@ impl HostConfig {
     pub fn read(config_path: Option<&Path>, host_name: Option<&str>) -> Result<Self> {
         let mut host_config = Self::default();
         let tcp_listeners = [
-            host_config.add_role::<MetaFile>(config_path, host_name)?,
-            host_config.add_role::<NodeFile>(config_path, host_name)?,
-            host_config.add_role::<GatewayFile>(config_path, host_name)?,
+            host_config.add_role_if_configured::<MetaFile>(config_path, host_name)?,
+            host_config.add_role_if_configured::<NodeFile>(config_path, host_name)?,
+            host_config.add_role_if_configured::<GatewayFile>(config_path, host_name)?,
         ];
         if let Err(error) = reject_port_conflicts(&tcp_listeners.concat()) {
             host_config.option_errors.push(format!("{error:#}"));
@@ -117,7 +117,7 @@ impl HostConfig {
     }
 
     /// Adds the process if this host runs it, and returns its TCP listen addresses.
-    fn add_role<T: ProcessFile + Requirements + Validate>(
+    fn add_role_if_configured<T: ProcessFile + ProcessRequirements + Validate>(
         &mut self,
         config_path: Option<&Path>,
         host_name: Option<&str>,
@@ -171,7 +171,7 @@ fn configures_role<T: ProcessFile>(config_path: &Path) -> Result<bool> {
 }
 
 /// Extracts a process's requirements from its configuration.
-trait Requirements {
+trait ProcessRequirements {
     fn to_role(&self) -> Role;
     fn cluster(&self) -> &ClusterSection;
     fn needs_rdma(&self) -> bool;
@@ -191,7 +191,7 @@ fn disk_with_absolute_path(dir: &Path, capacity: Option<u64>) -> Disk {
     }
 }
 
-impl Requirements for MetaFile {
+impl ProcessRequirements for MetaFile {
     fn to_role(&self) -> Role {
         Role {
             endpoints: vec![ListenEndpoint::tcp(&self.listen)],
@@ -211,7 +211,7 @@ impl Requirements for MetaFile {
     }
 }
 
-impl Requirements for NodeFile {
+impl ProcessRequirements for NodeFile {
     fn to_role(&self) -> Role {
         let repair_config = RepairConfig {
             memory_bytes: self.repair_memory.as_usize(),
@@ -248,7 +248,7 @@ impl Requirements for NodeFile {
                 })
                 .collect(),
             memory_bytes,
-            registered_bytes: memory_bytes,
+            rdma_registered_bytes: memory_bytes,
             file_descriptor_count: (node::required_descriptors(self) + CONNECTION_DESCRIPTORS)
                 as u64,
             ..Role::default()
@@ -267,7 +267,7 @@ impl Requirements for NodeFile {
     }
 }
 
-impl Requirements for GatewayFile {
+impl ProcessRequirements for GatewayFile {
     fn to_role(&self) -> Role {
         let client_memory_bytes = if self.rdma_listen.is_empty() {
             0
@@ -284,7 +284,7 @@ impl Requirements for GatewayFile {
                 .chain(rdma_endpoints)
                 .collect(),
             memory_bytes: self.pool.0 + self.cache.0 + client_memory_bytes,
-            registered_bytes: self.pool.0 + client_memory_bytes,
+            rdma_registered_bytes: self.pool.0 + client_memory_bytes,
             file_descriptor_count: (self.connections_max + CONNECTION_DESCRIPTORS) as u64,
             ..Role::default()
         }
@@ -353,7 +353,7 @@ gateway = true
             (2, Some(1 << 40))
         );
         assert_eq!(
-            node.registered_bytes,
+            node.rdma_registered_bytes,
             (1 << 30) + 2 * (32 << 20),
             "the registered memory should include repair memory for each disk"
         );
@@ -368,7 +368,7 @@ gateway = true
     }
 
     #[test]
-    fn direct_reads_need_a_port_memory_and_file_descriptors() {
+    fn direct_reads_add_listen_port_memory_and_file_descriptors() {
         let dir = tempfile::tempdir().unwrap();
         let config_path = dir.path().join("cluster.toml");
         let text = SHARED_CONFIG_TOML.replace("[node]", "[node]\nclient_listen = [':9203']");
@@ -379,7 +379,7 @@ gateway = true
         assert_eq!(last_endpoint.address.to_string(), "10.0.0.2:9203");
         assert!(last_endpoint.is_rdma && last_endpoint.is_tcp && !host_config.needs_rdma);
         assert_eq!(
-            (node.registered_bytes, node.file_descriptor_count),
+            (node.rdma_registered_bytes, node.file_descriptor_count),
             ((1024 + 2 * 32 + 256) << 20, 1024 + 2 * 150 + 4096)
         );
     }

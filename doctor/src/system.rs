@@ -78,7 +78,9 @@ fn check_io_uring(root: &HostRoot) -> Option<Finding> {
                 if tenfour_gid.is_some() && tenfour_gid == io_uring_gid {
                     return Some(Finding::ok(KERNEL_TOPIC, "io_uring is available to nodes"));
                 }
-                let text = format!("{text} for users outside `kernel.io_uring_group`, which is not set to the `tenfour` group");
+                let text = format!(
+                    "{text} for users outside `kernel.io_uring_group`, which is not set to the `tenfour` group"
+                );
                 with_sysctl_fix(
                     Finding::warning(KERNEL_TOPIC, text),
                     "sysctl -w kernel.io_uring_group=$(id -g tenfour)",

@@ -69,15 +69,15 @@ pub fn covering_packages(range: Range<usize>, extent_len: usize) -> PackageRange
 }
 
 /// Encrypts an extent, one package at a time.
-pub struct Sealer {
+pub struct ExtentEncryptor {
     key: LessSafeKey,
     /// Nonce of the first package. Each later package uses this nonce XORed with its package
     /// number.
     base_nonce: [u8; NONCE_LEN],
-    next_package: u32,
+    next_package_number: u32,
 }
 
-impl Sealer {
+impl ExtentEncryptor {
     /// # Panics
     /// If the operating system's random number generator fails.
     #[allow(clippy::expect_used)] // The Linux RNG does not fail after boot.
@@ -87,7 +87,7 @@ impl Sealer {
         Self {
             key: derive_extent_key(key, stripe, offset),
             base_nonce: nonce,
-            next_package: 0,
+            next_package_number: 0,
         }
     }
 
@@ -107,11 +107,15 @@ impl Sealer {
     #[allow(clippy::expect_used)] // A package is at most 64 KiB.
     pub fn seal_into(&mut self, plaintext: &[u8], is_last: bool, output: &mut [u8]) {
         let mut nonce = self.base_nonce;
-        for (byte, number_byte) in nonce.iter_mut().rev().zip(self.next_package.to_le_bytes()) {
+        for (byte, number_byte) in nonce
+            .iter_mut()
+            .rev()
+            .zip(self.next_package_number.to_le_bytes())
+        {
             *byte ^= number_byte;
         }
-        let associated_data = Aad::from(aad(self.next_package, is_last));
-        self.next_package += 1;
+        let associated_data = Aad::from(package_associated_data(self.next_package_number, is_last));
+        self.next_package_number += 1;
         let unique_nonce = Nonce::assume_unique_for_key(nonce);
         let (ciphertext, trailer) = output.split_at_mut(plaintext.len());
         let (tag_out, nonce_out) = trailer.split_at_mut(TAG_BYTES);
@@ -170,12 +174,12 @@ impl ExtentDecryptor {
             .checked_sub(TRAILER_BYTES)
             .ok_or(DecryptError)?;
         let plaintext = plaintext.get_mut(..plaintext_len).ok_or(DecryptError)?;
-        self.open_exact(package_number, package, plaintext)
+        self.open_into_exact_buffer(package_number, package, plaintext)
             .inspect_err(|DecryptError| plaintext.fill(0))?;
         Ok(plaintext_len)
     }
 
-    fn open_exact(
+    fn open_into_exact_buffer(
         &self,
         package_number: u32,
         package: &[u8],
@@ -183,7 +187,7 @@ impl ExtentDecryptor {
     ) -> Result<(), DecryptError> {
         let (ciphertext, trailer) = package.split_at(plaintext.len());
         let (tag, nonce) = trailer.split_at(TAG_BYTES);
-        let associated_data = Aad::from(aad(
+        let associated_data = Aad::from(package_associated_data(
             package_number,
             package_number + 1 == self.package_count,
         ));
@@ -213,8 +217,8 @@ impl DataKey {
     ///
     /// # Panics
     /// If the operating system's random number generator fails.
-    pub fn sealer(&self, stripe: StripeId, offset: u32) -> Sealer {
-        Sealer::new(self, stripe, offset)
+    pub fn extent_encryptor(&self, stripe: StripeId, offset: u32) -> ExtentEncryptor {
+        ExtentEncryptor::new(self, stripe, offset)
     }
 
     /// Returns a decryptor for `extent`. `extent.bytes` must be the plaintext length, not the
@@ -241,7 +245,7 @@ fn derive_extent_key(key: &DataKey, stripe: StripeId, offset: u32) -> LessSafeKe
 }
 
 /// Returns a package's additional authenticated data.
-fn aad(package_number: u32, is_last: bool) -> [u8; 5] {
+fn package_associated_data(package_number: u32, is_last: bool) -> [u8; 5] {
     let package_number = if is_planted(Bug::PackageNumberNotAuthenticated) {
         0
     } else {
@@ -308,9 +312,11 @@ mod tests {
     }
 
     /// Generates arbitrary lengths, with a bias towards package boundaries.
-    fn lengths() -> impl Strategy<Value = usize> {
-        let near_boundary = (1..4_usize, 0..5_usize)
-            .prop_map(|(package_count, delta)| package_count * PACKAGE_PLAINTEXT_BYTES + delta - 2);
+    fn plaintext_lengths() -> impl Strategy<Value = usize> {
+        let near_boundary =
+            (1..4_usize, 0..5_usize).prop_map(|(package_count, boundary_offset_plus_two)| {
+                package_count * PACKAGE_PLAINTEXT_BYTES + boundary_offset_plus_two - 2
+            });
         prop_oneof![near_boundary, 1..100_usize, 1..4 * PACKAGE_PLAINTEXT_BYTES]
     }
 
@@ -347,7 +353,7 @@ mod tests {
             test_plaintext(2 * PACKAGE_PLAINTEXT_BYTES),
         );
         let [first_ciphertext, second_ciphertext] =
-            [(); 2].map(|()| key.sealer(STRIPE, OFFSET).seal_all(&plaintext));
+            [(); 2].map(|()| key.extent_encryptor(STRIPE, OFFSET).seal_all(&plaintext));
         let nonces = |ciphertext: &[u8]| {
             ciphertext
                 .chunks(PACKAGE_BYTES)
@@ -381,11 +387,11 @@ mod tests {
 
         #[test]
         fn any_range_of_any_length_decrypts_to_the_plaintext(
-            plaintext_len in lengths(),
+            plaintext_len in plaintext_lengths(),
             range_ends in any::<[prop::sample::Index; 2]>(),
         ) {
             let (key, plaintext) = (DataKey::random(), test_plaintext(plaintext_len));
-            let ciphertext = key.sealer(STRIPE, OFFSET).seal_all(&plaintext);
+            let ciphertext = key.extent_encryptor(STRIPE, OFFSET).seal_all(&plaintext);
             prop_assert_eq!((ciphertext.len(), plaintext_bytes(ciphertext.len())), (stored_bytes(plaintext_len), plaintext_len));
             let [first_offset, second_offset] = range_ends.map(|end| end.index(plaintext_len));
             let range = first_offset.min(second_offset)..first_offset.max(second_offset) + 1;
@@ -394,21 +400,21 @@ mod tests {
 
         #[test]
         fn any_flipped_bit_is_detected(
-            plaintext_len in lengths(),
+            plaintext_len in plaintext_lengths(),
             position: prop::sample::Index,
             bit in 0..8_u8,
         ) {
             let key = DataKey::random();
-            let mut ciphertext = key.sealer(STRIPE, OFFSET).seal_all(&test_plaintext(plaintext_len));
+            let mut ciphertext = key.extent_encryptor(STRIPE, OFFSET).seal_all(&test_plaintext(plaintext_len));
             let offset = position.index(ciphertext.len());
             ciphertext[offset] ^= 1 << bit;
             prop_assert_eq!(decrypt_range(&key, &ciphertext, 0..plaintext_len, plaintext_len), Err(DecryptError));
         }
 
         #[test]
-        fn truncated_extent_fails_to_decrypt_its_last_package(plaintext_len in lengths(), max_truncated_len in lengths()) {
+        fn truncated_extent_fails_to_decrypt_its_last_package(plaintext_len in plaintext_lengths(), max_truncated_len in plaintext_lengths()) {
             let key = DataKey::random();
-            let ciphertext = key.sealer(STRIPE, OFFSET).seal_all(&test_plaintext(plaintext_len));
+            let ciphertext = key.extent_encryptor(STRIPE, OFFSET).seal_all(&test_plaintext(plaintext_len));
             let truncated_len = max_truncated_len.min(plaintext_len);
             prop_assume!(truncated_len < plaintext_len);
             prop_assert_eq!(decrypt_range(&key, &ciphertext, truncated_len - 1..truncated_len, truncated_len), Err(DecryptError));

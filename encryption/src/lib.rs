@@ -12,7 +12,7 @@ pub mod wrap;
 
 pub use data_key::DataKey;
 pub use extent::{
-    ExtentDecryptor, PACKAGE_BYTES, PACKAGE_PLAINTEXT_BYTES, Sealer, TRAILER_BYTES,
+    ExtentDecryptor, ExtentEncryptor, PACKAGE_BYTES, PACKAGE_PLAINTEXT_BYTES, TRAILER_BYTES,
     covering_packages, plaintext_bytes, stored_bytes,
 };
 pub use wrap::WrappingKey;

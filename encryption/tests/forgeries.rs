@@ -39,13 +39,13 @@ fn decrypts_after_forgery(forgery: Option<Forgery>) -> bool {
     let plaintext: Vec<u8> = (0..PACKAGE_COUNT * PACKAGE_PLAINTEXT_BYTES)
         .map(|index| (index / 1000) as u8)
         .collect();
-    let mut ciphertext = key.sealer(STRIPE, 0).seal_all(&plaintext);
+    let mut ciphertext = key.extent_encryptor(STRIPE, 0).seal_all(&plaintext);
     match forgery {
         None => {}
         Some(Forgery::FlippedBit) => ciphertext[PACKAGE_BYTES + 5] ^= 1,
         Some(Forgery::ReplayedPackage) => {
             let earlier_ciphertext = key
-                .sealer(
+                .extent_encryptor(
                     StripeId {
                         counter: 2,
                         ..STRIPE
@@ -60,11 +60,11 @@ fn decrypts_after_forgery(forgery: Option<Forgery>) -> bool {
         }
         Some(Forgery::Truncated) => ciphertext.truncate(2 * PACKAGE_BYTES),
     }
-    let bytes = (ciphertext.len() / PACKAGE_BYTES * PACKAGE_PLAINTEXT_BYTES) as u32;
+    let plaintext_len = (ciphertext.len() / PACKAGE_BYTES * PACKAGE_PLAINTEXT_BYTES) as u32;
     let decryptor = key.extent_decryptor(&Extent {
         stripe: STRIPE,
         offset: 0,
-        bytes,
+        bytes: plaintext_len,
     });
     let package_decrypts = |(package_number, package)| {
         decryptor

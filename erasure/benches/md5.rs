@@ -16,7 +16,7 @@ const MEASURE_DURATION: Duration = Duration::from_millis(8);
 /// Bytes per stream in each update, as in the gateway.
 const UPDATE_BYTES: usize = 64 << 10;
 /// Total size of the streams in the cache-cold runs; larger than the last-level cache.
-const COLD_BYTES: usize = 192 << 20;
+const COLD_CACHE_TOTAL_BYTES: usize = 192 << 20;
 const STREAM_COUNTS: [usize; 5] = [1, 2, 4, 8, 16];
 
 fn measure_gb_per_s(streams: &[&[u8]], mut hash_chunks: impl FnMut(&[&[u8]])) -> f64 {
@@ -47,7 +47,7 @@ fn main() {
     if std::env::args().any(|argument| argument == "--test") {
         return;
     }
-    let memory: Vec<u8> = (0..COLD_BYTES)
+    let memory: Vec<u8> = (0..COLD_CACHE_TOTAL_BYTES)
         .map(|i| (i.wrapping_mul(2_654_435_761) >> 13) as u8)
         .collect();
     let kernels = Md5Lanes::all();
@@ -60,8 +60,8 @@ fn main() {
         .for_each(|kernel| print!("{:>16}", kernel.name()));
     println!("   (total GB/s of all streams, and speedup over the md-5 crate)");
     for stream_count in STREAM_COUNTS {
-        let stride_bytes = COLD_BYTES / stream_count;
-        for (residency, stream_bytes) in [("warm", UPDATE_BYTES), ("cold", stride_bytes)] {
+        let stride_bytes = COLD_CACHE_TOTAL_BYTES / stream_count;
+        for (cache_state, stream_bytes) in [("warm", UPDATE_BYTES), ("cold", stride_bytes)] {
             let streams: Vec<&[u8]> = (0..stream_count)
                 .map(|stream| &memory[stream * stride_bytes..stream * stride_bytes + stream_bytes])
                 .collect();
@@ -96,7 +96,7 @@ fn main() {
             }
             let medians: Vec<f64> = samples.into_iter().map(median).collect();
             print!(
-                "{stream_count:<8}{residency:>8}{:>12.2}{:>12.2}",
+                "{stream_count:<8}{cache_state:>8}{:>12.2}{:>12.2}",
                 medians[0], medians[1]
             );
             medians[2..]

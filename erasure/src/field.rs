@@ -51,7 +51,7 @@ struct PowerTables {
     /// The powers of the generator. The sequence is stored twice, so that the sum of two exponents
     /// can be used as an index without reduction.
     powers: [u8; 2 * MULTIPLICATIVE_ORDER],
-    exponents: [u8; 256],
+    logarithms: [u8; 256],
 }
 
 /// Number of non-zero elements of the field.
@@ -60,21 +60,21 @@ const MULTIPLICATIVE_ORDER: usize = 255;
 const fn build_power_tables() -> PowerTables {
     let mut tables = PowerTables {
         powers: [0; 2 * MULTIPLICATIVE_ORDER],
-        exponents: [0; 256],
+        logarithms: [0; 256],
     };
     let (mut value, mut exponent) = (1, 0);
     while exponent < MULTIPLICATIVE_ORDER {
         tables.powers[exponent] = value;
         tables.powers[exponent + MULTIPLICATIVE_ORDER] = value;
-        tables.exponents[value as usize] = exponent as u8;
+        tables.logarithms[value as usize] = exponent as u8;
         value = multiply_naive(value, 2);
         exponent += 1;
     }
     tables
 }
 
-fn exponent(a: u8) -> usize {
-    usize::from(POWER_TABLES.exponents[usize::from(a)])
+fn logarithm(a: u8) -> usize {
+    usize::from(POWER_TABLES.logarithms[usize::from(a)])
 }
 
 /// Returns `a · b`.
@@ -82,7 +82,7 @@ pub(crate) fn multiply(a: u8, b: u8) -> u8 {
     if a == 0 || b == 0 {
         0
     } else {
-        POWER_TABLES.powers[exponent(a) + exponent(b)]
+        POWER_TABLES.powers[logarithm(a) + logarithm(b)]
     }
 }
 
@@ -91,7 +91,7 @@ pub(crate) fn invert(a: u8) -> u8 {
     if a == 0 {
         0
     } else {
-        POWER_TABLES.powers[MULTIPLICATIVE_ORDER - exponent(a)]
+        POWER_TABLES.powers[MULTIPLICATIVE_ORDER - logarithm(a)]
     }
 }
 

@@ -32,7 +32,7 @@ pub fn reconstruct(bytes: &[u8]) -> bool {
     let Some((header, seed_bytes)) = bytes.split_first_chunk::<HEADER_BYTES>() else {
         return false;
     };
-    let case = Case::read(header);
+    let case = Case::from_header(header);
     let stripe = build_stripe(&case, seed_bytes);
     let codecs = all();
     let Some((reference, other_codecs)) = codecs.split_last() else {
@@ -59,22 +59,22 @@ pub fn reconstruct(bytes: &[u8]) -> bool {
 }
 
 impl Case {
-    fn read(header: &[u8; HEADER_BYTES]) -> Self {
+    fn from_header(header: &[u8; HEADER_BYTES]) -> Self {
         let [
             present_low,
             present_high,
-            request_count,
+            requested_shard_count,
             request_0,
             request_1,
             request_2,
             request_3,
             shard_units,
-            unaligned_selector,
+            unaligned_length_selector,
             oversize_selector,
             input_misalignment,
             output_misalignment,
         ] = header.map(usize::from);
-        let has_unaligned_length = unaligned_selector >= 250;
+        let has_unaligned_length = unaligned_length_selector >= 250;
         Self {
             present_mask: (present_low | present_high << 8) as u16,
             requested_indices: [
@@ -85,12 +85,12 @@ impl Case {
                 request_0 ^ request_1,
             ]
             .into_iter()
-            .take(request_count % 6)
+            .take(requested_shard_count % 6)
             .map(|index| index % 16)
             .collect(),
             shard_bytes: shard_units % SHARD_UNITS_MAX * UNIT_BYTES
                 + if has_unaligned_length {
-                    unaligned_selector % UNIT_BYTES
+                    unaligned_length_selector % UNIT_BYTES
                 } else {
                     0
                 },
@@ -137,21 +137,21 @@ fn build_stripe(case: &Case, seed_bytes: &[u8]) -> [Vec<u8>; 14] {
         .into_iter()
         .map(|codec| (codec.name(), encode(&*codec, data)))
         .collect();
-    if let Some((_, first_codec_result)) = results.first() {
+    if let Some((_, first_codec_parity)) = results.first() {
         results.iter().for_each(|(name, result)| {
             assert_eq!(
-                result, first_codec_result,
+                result, first_codec_parity,
                 "codec {name} computed different parity than the first codec"
             );
         });
         assert_eq!(
-            first_codec_result.is_ok(),
+            first_codec_parity.is_ok(),
             shard_bytes > 0 && shard_bytes.is_multiple_of(UNIT_BYTES)
         );
-        if let Ok(first_parity) = first_codec_result {
+        if let Ok(computed_parity) = first_codec_parity {
             parity
                 .iter_mut()
-                .zip(first_parity)
+                .zip(computed_parity)
                 .for_each(|(parity, computed_shard)| parity.clone_from(computed_shard));
         }
     }
@@ -163,7 +163,7 @@ fn build_stripe(case: &Case, seed_bytes: &[u8]) -> [Vec<u8>; 14] {
 fn encode(codec: &dyn Codec, data: &[Vec<u8>]) -> Result<Vec<Vec<u8>>, CodecError> {
     let shard_bytes = data.first().map_or(0, Vec::len);
     let mut parity = vec![vec![CANARY; shard_bytes]; 4];
-    let mut sums: [BlockSums; 14] = Default::default();
+    let mut shard_checksums: [BlockSums; 14] = Default::default();
     let inputs: [&[u8]; 10] =
         std::array::from_fn(|index| data.get(index).map_or(&[][..], Vec::as_slice));
     let mut outputs: [&mut [u8]; 4] = Default::default();
@@ -171,11 +171,14 @@ fn encode(codec: &dyn Codec, data: &[Vec<u8>]) -> Result<Vec<Vec<u8>>, CodecErro
         .iter_mut()
         .zip(&mut parity)
         .for_each(|(output, parity)| *output = parity);
-    codec.encode(&inputs, &mut outputs, Some(&mut sums))?;
-    for (sums, shard) in sums.iter().zip(data.iter().chain(&parity)) {
-        assert_eq!(*sums, block_sums(shard), "{}", codec.name());
-        assert_eq!(crc64_of_blocks(sums, shard.len()), Some(crc64(shard)));
-        assert!(verify_blocks(shard, 0, sums).is_ok());
+    codec.encode(&inputs, &mut outputs, Some(&mut shard_checksums))?;
+    for (shard_checksums, shard) in shard_checksums.iter().zip(data.iter().chain(&parity)) {
+        assert_eq!(*shard_checksums, block_sums(shard), "{}", codec.name());
+        assert_eq!(
+            crc64_of_blocks(shard_checksums, shard.len()),
+            Some(crc64(shard))
+        );
+        assert!(verify_blocks(shard, 0, shard_checksums).is_ok());
     }
     Ok(parity)
 }
@@ -246,7 +249,7 @@ mod tests {
 
     /// Builds a fuzz input in which the shards in `lost_indices` are both missing and requested.
     /// Each shard is `shard_unit_count` times `UNIT_BYTES` long.
-    fn case(lost_indices: &[u8], shard_unit_count: u8, misalignment: u8) -> Vec<u8> {
+    fn build_fuzz_input(lost_indices: &[u8], shard_unit_count: u8, misalignment: u8) -> Vec<u8> {
         let present_mask = lost_indices
             .iter()
             .fold((1_u16 << 14) - 1, |mask, index| mask & !(1 << index));
@@ -273,26 +276,26 @@ mod tests {
     #[test]
     fn any_ten_shards_rebuild_the_rest() {
         let seeds = [
-            ("nothing-lost", case(&[], 3, 0)),
-            ("one-data-shard", case(&[4], 1, 1)),
-            ("two-data-shards", case(&[0, 9], 17, 8)),
-            ("three-mixed", case(&[2, 11, 5], 13, 63)),
-            ("four-data-shards", case(&[3, 1, 9, 7], 19, 5)),
-            ("all-parity", case(&[10, 11, 12, 13], 16, 0)),
-            ("four-mixed", case(&[13, 0, 6, 10], 5, 32)),
+            ("nothing-lost", build_fuzz_input(&[], 3, 0)),
+            ("one-data-shard", build_fuzz_input(&[4], 1, 1)),
+            ("two-data-shards", build_fuzz_input(&[0, 9], 17, 8)),
+            ("three-mixed", build_fuzz_input(&[2, 11, 5], 13, 63)),
+            ("four-data-shards", build_fuzz_input(&[3, 1, 9, 7], 19, 5)),
+            ("all-parity", build_fuzz_input(&[10, 11, 12, 13], 16, 0)),
+            ("four-mixed", build_fuzz_input(&[13, 0, 6, 10], 5, 32)),
         ];
         replay("erasure_reconstruct", reconstruct, &seeds);
     }
 
     #[test]
     fn too_many_losses_and_invalid_requests_are_rejected() {
-        assert!(!reconstruct(&case(&[0, 1, 2, 3, 4], 3, 0)));
+        assert!(!reconstruct(&build_fuzz_input(&[0, 1, 2, 3, 4], 3, 0)));
         assert!(
-            !reconstruct(&case(&[3, 3], 3, 0)),
+            !reconstruct(&build_fuzz_input(&[3, 3], 3, 0)),
             "requesting a shard twice must fail"
         );
         assert!(
-            !reconstruct(&case(&[0], 0, 0)),
+            !reconstruct(&build_fuzz_input(&[0], 0, 0)),
             "a shard length of zero must fail"
         );
     }

@@ -27,9 +27,9 @@ impl Md5 {
     /// Creates the state for an empty stream.
     #[must_use]
     pub const fn new() -> Self {
-        let chain = [0x6745_2301, 0xefcd_ab89, 0x98ba_dcfe, 0x1032_5476];
+        let initial_state = [0x6745_2301, 0xefcd_ab89, 0x98ba_dcfe, 0x1032_5476];
         Self {
-            chain,
+            chain: initial_state,
             partial_block: [0; BLOCK_BYTES],
             total_bytes: 0,
         }
@@ -49,12 +49,12 @@ impl Md5 {
     #[must_use]
     pub fn update_with_crc(&mut self, bytes: &[u8], previous_crc: u64) -> u64 {
         let rest = self.fill_partial_block(bytes);
-        let (partial_block_fill, rest) = bytes.split_at(bytes.len() - rest.len());
+        let (consumed_prefix, rest) = bytes.split_at(bytes.len() - rest.len());
         let (blocks, rest) = rest.split_at(rest.len() - rest.len() % BLOCK_BYTES);
         let crc = crc64_combine(
             previous_crc,
-            crc64(partial_block_fill),
-            partial_block_fill.len() as u64,
+            crc64(consumed_prefix),
+            consumed_prefix.len() as u64,
         );
         let crc = kernel::compress_with_crc(&mut self.chain, blocks, crc);
         self.total_bytes = self.total_bytes.wrapping_add(blocks.len() as u64);
@@ -76,11 +76,11 @@ impl Md5 {
         let mut padding = [0; 2 * BLOCK_BYTES];
         padding[0] = 0x80;
         // Padding: one 0x80 byte, zeros, and the length in the last 8 bytes of a block.
-        let unreduced_padding_bytes = BLOCK_BYTES + (BLOCK_BYTES - 8) - self.partial_block_len();
-        let padding_bytes = if unreduced_padding_bytes > BLOCK_BYTES {
-            unreduced_padding_bytes - BLOCK_BYTES
+        let padding_to_next_block = BLOCK_BYTES + (BLOCK_BYTES - 8) - self.partial_block_len();
+        let padding_bytes = if padding_to_next_block > BLOCK_BYTES {
+            padding_to_next_block - BLOCK_BYTES
         } else {
-            unreduced_padding_bytes
+            padding_to_next_block
         };
         padding[padding_bytes..padding_bytes + 8].copy_from_slice(&length_bits.to_le_bytes());
         self.update(&padding[..padding_bytes + 8]);
@@ -254,20 +254,20 @@ impl Md5Lanes {
                     .map(|(_, bytes)| whole_block_bytes(bytes))
                     .min()
                     .unwrap_or_default();
-                let mut chains = [Chain::default(); LANES_MAX];
+                let mut lane_states = [Chain::default(); LANES_MAX];
                 let mut inputs: [&[u8]; LANES_MAX] = [&[]; LANES_MAX];
-                for ((chain, input), (md5, bytes)) in chains
+                for ((lane_state, input), (md5, bytes)) in lane_states
                     .iter_mut()
                     .zip(&mut inputs)
                     .zip(&mut *selected_streams)
                 {
                     (*input, *bytes) = bytes.split_at(bytes_per_stream);
-                    *chain = md5.chain;
+                    *lane_state = md5.chain;
                 }
                 self.kernel
-                    .advance(&mut chains[..stream_count], &inputs[..stream_count]);
-                for (chain, (md5, _)) in chains.into_iter().zip(selected_streams) {
-                    md5.chain = chain;
+                    .advance(&mut lane_states[..stream_count], &inputs[..stream_count]);
+                for (lane_state, (md5, _)) in lane_states.into_iter().zip(selected_streams) {
+                    md5.chain = lane_state;
                     md5.total_bytes = md5.total_bytes.wrapping_add(bytes_per_stream as u64);
                 }
                 true

@@ -37,27 +37,28 @@ impl Plan {
     pub fn new(present: [bool; TOTAL_SHARDS], requested: &[usize]) -> Self {
         let (data_present, parity_present) = present.split_at(DATA_SHARDS);
         let lost_data_and_count =
-            collect_indexes((0..DATA_SHARDS).filter(|shard| !data_present[*shard]));
-        let lost_data = &lost_data_and_count.0[..lost_data_and_count.1];
-        let parity_rows_and_count = collect_indexes(
+            collect_up_to_four((0..DATA_SHARDS).filter(|shard| !data_present[*shard]));
+        let lost_data_indices = &lost_data_and_count.0[..lost_data_and_count.1];
+        let parity_rows_and_count = collect_up_to_four(
             (0..PARITY_SHARDS)
                 .filter(|row| parity_present[*row])
-                .take(lost_data.len()),
+                .take(lost_data_indices.len()),
         );
-        let parity_rows = &parity_rows_and_count.0[..parity_rows_and_count.1];
+        let used_parity_rows = &parity_rows_and_count.0[..parity_rows_and_count.1];
         debug_assert_eq!(
-            parity_rows.len(),
-            lost_data.len(),
+            used_parity_rows.len(),
+            lost_data_indices.len(),
             "a reconstruction needs at least 10 present shards"
         );
 
-        let inverse = invert_parity_submatrix(lost_data, parity_rows);
+        let inverse = invert_parity_submatrix(lost_data_indices, used_parity_rows);
         let mut combine = [[0; PARITY_SHARDS]; PARITY_SHARDS];
         for (coefficients, shard_index) in combine.iter_mut().zip(requested) {
-            *coefficients = syndrome_coefficients(*shard_index, lost_data, parity_rows, &inverse);
+            *coefficients =
+                syndrome_coefficients(*shard_index, lost_data_indices, used_parity_rows, &inverse);
         }
         let mut sources = std::array::from_fn(|shard| shard);
-        for (shard, row) in lost_data.iter().zip(parity_rows) {
+        for (shard, row) in lost_data_indices.iter().zip(used_parity_rows) {
             sources[*shard] = DATA_SHARDS + row;
         }
         Self {
@@ -99,8 +100,8 @@ impl Plan {
         let mut data: [&[u8]; DATA_SHARDS] =
             std::array::from_fn(|shard| present_shards[shard].unwrap_or(filler));
         for (position, shard_index) in requested_indices.iter().enumerate() {
-            if let Some(slot) = data.get_mut(*shard_index) {
-                *slot = stored_parity[position];
+            if let Some(data_input) = data.get_mut(*shard_index) {
+                *data_input = stored_parity[position];
             }
         }
         (data, stored_parity)
@@ -157,14 +158,19 @@ impl Plan {
                 .iter()
                 .any(|shard| PAIR_COUNT - shard / 2 == *pair_number)
         };
-        let (intact_pairs, 3) = collect_indexes((1..=PAIR_COUNT).filter(is_intact)) else {
+        let (intact_pairs, 3) = collect_up_to_four((1..=PAIR_COUNT).filter(is_intact)) else {
             return None;
         };
         let [a, b, c, _] = intact_pairs;
         let is_collinear = a ^ b == c;
         let lost_pairs = if is_collinear {
-            let first_pair = PAIR_COUNT - requested_indices.first()? / 2;
-            [first_pair, first_pair ^ a, first_pair ^ b, first_pair ^ c]
+            let first_lost_pair = PAIR_COUNT - requested_indices.first()? / 2;
+            [
+                first_lost_pair,
+                first_lost_pair ^ a,
+                first_lost_pair ^ b,
+                first_lost_pair ^ c,
+            ]
         } else {
             [a ^ b, a ^ c, b ^ c, a ^ b ^ c]
         };
@@ -174,16 +180,16 @@ impl Plan {
                 .iter()
                 .position(|shard| PAIR_COUNT - shard / 2 == pair_number)?;
         }
-        let [first_a, first_b, first_c] =
+        let [first_shard_of_a, first_shard_of_b, first_shard_of_c] =
             [a, b, c].map(|pair_number| 2 * (PAIR_COUNT - pair_number));
         let partner_shards = output_indexes.map(|output_index| requested_indices[output_index] ^ 1);
         let sources = [
-            first_a + 1,
-            first_b + 1,
-            first_c + 1,
-            first_a,
-            first_b,
-            first_c,
+            first_shard_of_a + 1,
+            first_shard_of_b + 1,
+            first_shard_of_c + 1,
+            first_shard_of_a,
+            first_shard_of_b,
+            first_shard_of_c,
             partner_shards[0],
             partner_shards[1],
             partner_shards[2],
@@ -194,21 +200,24 @@ impl Plan {
                 self.sources
                     .iter()
                     .position(|source| *source == shard)
-                    .map_or(0, |slot| self.rows[output_index][slot])
+                    .map_or(0, |source_position| {
+                        self.rows[output_index][source_position]
+                    })
             };
-            let [a, b, c] = [first_a, first_b, first_c].map(coefficient_of);
+            let [a, b, c] =
+                [first_shard_of_a, first_shard_of_b, first_shard_of_c].map(coefficient_of);
             [
                 a,
                 b,
                 c,
-                a ^ coefficient_of(first_a + 1),
-                b ^ coefficient_of(first_b + 1),
+                a ^ coefficient_of(first_shard_of_a + 1),
+                b ^ coefficient_of(first_shard_of_b + 1),
             ]
         });
         let third_basis_coefficients = solve_linear_combination(
-            weights(a),
-            weights(b),
-            weights(if is_collinear { lost_pairs[0] } else { c }),
+            pair_weights(a),
+            pair_weights(b),
+            pair_weights(if is_collinear { lost_pairs[0] } else { c }),
         );
         Some(PartnerPlan {
             sources,
@@ -224,7 +233,7 @@ const PAIR_COUNT: usize = TOTAL_SHARDS / 2;
 
 /// Returns the two GF(256) weights of a shard pair. [`PartnerPlan`] defines the weights and the
 /// pair numbering.
-fn weights(pair_number: usize) -> [u8; 2] {
+fn pair_weights(pair_number: usize) -> [u8; 2] {
     const BIT_WEIGHTS: [[u8; 2]; 3] = [[0, 1], [1, 0], [22, 104]];
     let set_bits = BIT_WEIGHTS
         .iter()
@@ -240,19 +249,19 @@ fn weights(pair_number: usize) -> [u8; 2] {
 /// exists.
 fn solve_linear_combination(a: [u8; 2], b: [u8; 2], c: [u8; 2]) -> [u8; 2] {
     let determinant = |x: [u8; 2], y: [u8; 2]| multiply(x[0], y[1]) ^ multiply(x[1], y[0]);
-    let inverse_scale = invert(determinant(a, b));
+    let inverse_determinant = invert(determinant(a, b));
     [
-        multiply(inverse_scale, determinant(c, b)),
-        multiply(inverse_scale, determinant(a, c)),
+        multiply(inverse_determinant, determinant(c, b)),
+        multiply(inverse_determinant, determinant(a, c)),
     ]
 }
 
 /// Collects up to four indices, and returns them with their count.
-fn collect_indexes(indexes: impl Iterator<Item = usize>) -> ([usize; PARITY_SHARDS], usize) {
+fn collect_up_to_four(indexes: impl Iterator<Item = usize>) -> ([usize; PARITY_SHARDS], usize) {
     let mut collected_indexes = [0; PARITY_SHARDS];
     let mut count = 0;
-    for (slot, index) in collected_indexes.iter_mut().zip(indexes) {
-        *slot = index;
+    for (entry, index) in collected_indexes.iter_mut().zip(indexes) {
+        *entry = index;
         count += 1;
     }
     (collected_indexes, count)
@@ -288,12 +297,14 @@ fn to_source_coefficients(
     coefficients: &[u8; PARITY_SHARDS],
     sources: &[usize; DATA_SHARDS],
 ) -> [u8; DATA_SHARDS] {
-    std::array::from_fn(|slot| match sources[slot].checked_sub(DATA_SHARDS) {
-        Some(row) => coefficients[row],
-        None => (0..PARITY_SHARDS).fold(0, |sum, row| {
-            sum ^ multiply(coefficients[row], PARITY_MATRIX[row][slot])
-        }),
-    })
+    std::array::from_fn(
+        |source_position| match sources[source_position].checked_sub(DATA_SHARDS) {
+            Some(row) => coefficients[row],
+            None => (0..PARITY_SHARDS).fold(0, |sum, row| {
+                sum ^ multiply(coefficients[row], PARITY_MATRIX[row][source_position])
+            }),
+        },
+    )
 }
 
 /// Inverts the submatrix of the parity matrix with rows `parity_rows` and columns `lost_data`, by
@@ -310,13 +321,13 @@ fn invert_parity_submatrix(lost_data: &[usize], parity_rows: &[usize]) -> Square
         inverse[row][row] = 1;
     }
     for pivot in 0..size {
-        let inverse_scale = invert(submatrix[pivot][pivot]);
+        let inverse_pivot = invert(submatrix[pivot][pivot]);
         debug_assert_ne!(
-            inverse_scale, 0,
+            inverse_pivot, 0,
             "zero pivot while inverting a parity submatrix"
         );
-        submatrix[pivot] = submatrix[pivot].map(|value| multiply(value, inverse_scale));
-        inverse[pivot] = inverse[pivot].map(|value| multiply(value, inverse_scale));
+        submatrix[pivot] = submatrix[pivot].map(|value| multiply(value, inverse_pivot));
+        inverse[pivot] = inverse[pivot].map(|value| multiply(value, inverse_pivot));
         for row in (0..size).filter(|row| *row != pivot) {
             let factor = submatrix[row][pivot];
             for column in 0..size {

@@ -228,14 +228,14 @@ fn verified_reconstruction_handles_all_loss_patterns() {
             for mask in (0..1_u32 << 14).filter(|mask| mask.count_ones() <= 4) {
                 let mut buffers =
                     [const { Vec::new() }; 4].map(|_: Vec<u8>| vec![0x77; shard_bytes]);
-                let stale_sums = || BlockSums::try_from(&[1, 2, 3][..]).unwrap();
+                let stale_checksums = || BlockSums::try_from(&[1, 2, 3][..]).unwrap();
                 let mut shards_to_rebuild: Vec<Rebuilt<'_>> = lost_indices(mask)
                     .into_iter()
                     .zip(&mut buffers)
                     .map(|(index, bytes)| Rebuilt {
                         index,
                         bytes,
-                        sums: stale_sums(),
+                        sums: stale_checksums(),
                     })
                     .collect();
                 codec
@@ -278,7 +278,7 @@ fn verified_reconstruction_reports_the_bad_shard() {
             damaged_stripe[bad_index][offset] ^= 0x10;
             let lost_index = (bad_index + 5) % 14;
             let mut buffer = vec![0; shard_bytes];
-            let mut mask = 1 << lost_index;
+            let mut omitted_shard_mask = 1 << lost_index;
             let mut bad_blocks = Vec::new();
             loop {
                 let mut shards_to_rebuild = [Rebuilt {
@@ -287,13 +287,13 @@ fn verified_reconstruction_reports_the_bad_shard() {
                     sums: BlockSums::new(),
                 }];
                 match codec.reconstruct_verified(
-                    &sources_with_checksums(&damaged_stripe, &checksums, mask),
+                    &sources_with_checksums(&damaged_stripe, &checksums, omitted_shard_mask),
                     &mut shards_to_rebuild,
                 ) {
                     Ok(()) => break,
                     Err(CodecError::BadShard { index, block }) => {
                         bad_blocks.push((index, block));
-                        mask |= 1 << index;
+                        omitted_shard_mask |= 1 << index;
                     }
                     Err(error) => panic!("{}: {error}", codec.name()),
                 }
@@ -320,16 +320,18 @@ fn verified_reconstruction_reports_the_bad_shard() {
                 .filter(|shard| *shard != bad_index && *shard != lost_index)
                 .take(3)
                 .collect();
-            let mask = other_lost_indices
+            let omitted_shard_mask = other_lost_indices
                 .iter()
-                .fold(1 << lost_index, |mask, shard| mask | 1 << shard);
+                .fold(1 << lost_index, |omitted_shard_mask, shard| {
+                    omitted_shard_mask | 1 << shard
+                });
             let mut shards_to_rebuild = [Rebuilt {
                 index: lost_index,
                 bytes: &mut buffer,
                 sums: BlockSums::new(),
             }];
             let result = codec.reconstruct_verified(
-                &sources_with_checksums(&damaged_stripe, &checksums, mask),
+                &sources_with_checksums(&damaged_stripe, &checksums, omitted_shard_mask),
                 &mut shards_to_rebuild,
             );
             assert_eq!(
@@ -431,16 +433,21 @@ fn encodes_all_80_basis_vectors() {
                 )
                 .unwrap();
             for row in 0..4 {
-                let expected = (0..8).fold(
+                let product_and_power = (0..8).fold(
                     (0_u8, PARITY_MATRIX[row][bit / 8]),
-                    |(sum, power), position| {
+                    |(product, power), position| {
                         let doubled = (power << 1) ^ (if power >> 7 == 1 { 0x1d } else { 0 });
-                        (if position == bit % 8 { power } else { sum }, doubled)
+                        (if position == bit % 8 { power } else { product }, doubled)
                     },
                 );
-                let mut shard = [0; 64];
-                shard[bit % 64] = expected.0;
-                assert_eq!(parity[row], shard, "{} computed wrong parity shard {row} for input bit {bit}", codec.name());
+                let mut expected_parity = [0; 64];
+                expected_parity[bit % 64] = product_and_power.0;
+                assert_eq!(
+                    parity[row],
+                    expected_parity,
+                    "{} computed wrong parity shard {row} for input bit {bit}",
+                    codec.name()
+                );
             }
         }
     }

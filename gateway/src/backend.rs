@@ -7,19 +7,19 @@ use std::sync::Arc;
 use std::time::Duration;
 use tenfour_kms::KeyManager;
 use tenfour_metadata_client::api::cluster::ClusterSuccess;
-use tenfour_metadata_client::api::index::{IndexDone, VersionPage, VersionsRequest};
+use tenfour_metadata_client::api::index::{IndexSuccess, VersionPage, VersionsRequest};
 use tenfour_metadata_client::api::{ClusterCommand, Config, IndexResponse, ListPage, ListRequest};
 use tenfour_ops::NotReady;
 use tenfour_ops::direct::DirectReadSettings;
 use tenfour_ops::encryption::EncryptionSettings;
 use tenfour_ops::replication::DestinationCheck;
 use tenfour_ops::transfer::{
-    AccessError, Authorize, AuthorizedBucket, BatchLookup, BodyStream, Destination, OpenObject,
-    PutResult, ReadError, ReadRange, Source, WriteError,
+    AccessError, Authorize, AuthorizedBucket, BatchLookup, BodyStream, OpenObject, PutResult,
+    ReadError, ReadRange, Source, WriteDestination, WriteError,
 };
-use tenfour_ops::{AdminHandles, Backend, GroupSelector, MakeCommand, MakeQuery, OpError};
+use tenfour_ops::{AdminHandles, Backend, CommandBuilder, GroupSelector, OpError, QueryBuilder};
 use tenfour_outbound::events::EventTargets;
-use tenfour_remote::replication::Checker;
+use tenfour_remote::replication::DestinationChecker;
 use tenfour_types::direct::Ticket;
 use tenfour_types::{ConfigVersion, Level, MetaGroupId, ObjectKey, VersionRef};
 
@@ -51,7 +51,7 @@ impl Backend for Gateway {
     }
 
     fn destination_check(&self) -> Option<Arc<dyn DestinationCheck>> {
-        Some(Arc::new(Checker {
+        Some(Arc::new(DestinationChecker {
             metadata: self.metadata().clone(),
             keys: self.shared.keys.clone(),
         }))
@@ -90,7 +90,7 @@ impl Backend for Gateway {
         let (headers, precondition) = Default::default();
         self.check_quotas(
             authorizer,
-            &Destination::Object {
+            &WriteDestination::Object {
                 key: key.clone(),
                 headers,
                 precondition,
@@ -118,7 +118,7 @@ impl Backend for Gateway {
     async fn put(
         &self,
         authorizer: &dyn Authorize,
-        destination: Destination,
+        destination: WriteDestination,
         source: &mut dyn Source,
     ) -> Result<PutResult, WriteError> {
         self.check_quotas(authorizer, &destination, source.size())
@@ -133,16 +133,16 @@ impl Backend for Gateway {
         version: Option<VersionRef>,
         range: ReadRange,
     ) -> Result<OpenObject, ReadError> {
-        let mut may_be_at_import_source = true;
+        let mut should_try_import_source = true;
         loop {
             let result = self.get_version(authorizer, key, version, range).await;
-            if may_be_at_import_source
+            if should_try_import_source
                 && matches!(result, Err(ReadError::NoSuchKey | ReadError::NoSuchVersion))
-                && let Some(import) = self.import_for(authorizer)?
+                && let Some(import) = self.import_for_request(authorizer)?
             {
                 match Box::pin(import.read(key, version, range)).await? {
                     Some(object) => return Ok(object),
-                    None => may_be_at_import_source = false,
+                    None => should_try_import_source = false,
                 }
             } else {
                 return result.map(OpenObject::boxed);
@@ -156,7 +156,7 @@ impl Backend for Gateway {
         reads: &[(&ObjectKey, ReadRange)],
     ) -> Result<BatchLookup, ReadError> {
         let mut lookup = Gateway::look_up_many(self, authorizer, reads).await?;
-        if self.import_for(authorizer)?.is_some() {
+        if self.import_for_request(authorizer)?.is_some() {
             // The bucket is being imported, so a missing key may still be at the import's source.
             // Report such keys as not looked up; the caller then reads each one separately, which
             // also checks the source.
@@ -173,8 +173,8 @@ impl Backend for Gateway {
         key: &ObjectKey,
         version: VersionRef,
     ) -> Result<(), AccessError> {
-        match self.import_for(authorizer)? {
-            Some(import) => Ok(import.fetch(key, Some(version)).await?),
+        match self.import_for_request(authorizer)? {
+            Some(import) => Ok(import.import_version(key, Some(version)).await?),
             None => Ok(()),
         }
     }
@@ -187,8 +187,8 @@ impl Backend for Gateway {
         &self,
         authorizer: &dyn Authorize,
         key: &ObjectKey,
-        make_command: &MakeCommand<'_>,
-    ) -> Result<IndexDone, OpError> {
+        make_command: &CommandBuilder<'_>,
+    ) -> Result<IndexSuccess, OpError> {
         Ok(Gateway::commit(self, authorizer, key, make_command).await?)
     }
 
@@ -196,18 +196,18 @@ impl Backend for Gateway {
         &self,
         authorizer: &dyn Authorize,
         group: GroupSelector<'_>,
-        build_query: &MakeQuery<'_>,
+        build_query: &QueryBuilder<'_>,
     ) -> Result<IndexResponse, OpError> {
-        let make_query = |bucket: &AuthorizedBucket| {
+        let build_group_and_query = |bucket: &AuthorizedBucket| {
             let group = match group {
                 GroupSelector::ForKey(key) => self.metadata().group_of(bucket.id, key),
                 GroupSelector::Id(group) => group,
             };
             (group, build_query(bucket))
         };
-        let response = self.index_query(authorizer, make_query).await?;
+        let response = self.query_group(authorizer, build_group_and_query).await?;
         if matches!(response, IndexResponse::ObjectParts(None))
-            && let Some(import) = self.import_for(authorizer)?
+            && let Some(import) = self.import_for_request(authorizer)?
         {
             let bucket = AuthorizedBucket::new(import.bucket.clone(), &self.config());
             return Box::pin(import.query_parts(build_query(&bucket))).await;
@@ -248,7 +248,7 @@ impl Backend for Gateway {
     }
 
     fn lifecycle_day(&self) -> Duration {
-        self.shared.lifecycle_day
+        self.shared.lifecycle_day_length
     }
 
     fn encryption_settings(&self) -> EncryptionSettings {

@@ -5,7 +5,7 @@
 //! Every GET first finds the object's current stripes by a linearizable read of the object's
 //! manifest. Entries are therefore never stale and need no invalidation.
 //!
-//! Large extents are cached in [`Pages`]. A page's checksums are verified just before it is sent,
+//! Large extents are cached in [`PagedExtent`]. A page's checksums are verified just before it is sent,
 //! so that the page is still in the CPU cache when it is copied.
 //!
 //! Two mechanisms make the cache scan-resistant: a range is admitted only on its second read
@@ -43,7 +43,7 @@ pub(crate) const PAGE_BYTES: usize = 1 << 20;
 const ENTRY_OVERHEAD_BYTES: usize = 256;
 /// Capacity of each partition of the hash table, large enough for several entries. There are at
 /// most [`TABLE_PARTITIONS_MAX`] partitions.
-const BYTES_PER_SHARD: usize = 64 * PAGE_BYTES;
+const BYTES_PER_TABLE_PARTITION: usize = 64 * PAGE_BYTES;
 const TABLE_PARTITIONS_MAX: usize = 64;
 /// One sixteenth of the capacity is reserved for evicted entries that are still being sent.
 const IN_FLIGHT_RESERVE_DIVISOR: usize = 16;
@@ -70,11 +70,11 @@ pub(crate) struct StripeRange {
 /// An extent, divided into pages of [`PAGE_BYTES`] counted from its start. Each page is cached
 /// separately.
 #[derive(Clone, Copy)]
-pub(crate) struct Pages {
+pub(crate) struct PagedExtent {
     pub(crate) extent: StripeRange,
 }
 
-impl Pages {
+impl PagedExtent {
     /// Splits `range`, given as offsets in the stripe, at the page boundaries. For each page that
     /// it overlaps, yields the whole page and the overlap.
     fn split(self, range: Range<usize>) -> impl Iterator<Item = (StripeRange, StripeRange)> {
@@ -87,8 +87,8 @@ impl Pages {
         let page_starts = (range.start - offset_in_page..range.end).step_by(PAGE_BYTES);
         page_starts.map(move |start| {
             let end = (start + PAGE_BYTES).min(self.extent.end as usize);
-            let part = to_key(start.max(range.start), end.min(range.end));
-            (to_key(start, end), part)
+            let overlap = to_key(start.max(range.start), end.min(range.end));
+            (to_key(start, end), overlap)
         })
     }
 }
@@ -125,7 +125,7 @@ impl Cache {
     pub(crate) fn new(capacity_bytes: usize, counters: Arc<Counters>) -> Self {
         let table_bytes = capacity_bytes - capacity_bytes / IN_FLIGHT_RESERVE_DIVISOR;
         let options = OptionsBuilder::new()
-            .shards((table_bytes / BYTES_PER_SHARD).clamp(1, TABLE_PARTITIONS_MAX))
+            .shards((table_bytes / BYTES_PER_TABLE_PARTITION).clamp(1, TABLE_PARTITIONS_MAX))
             .estimated_items_capacity(table_bytes / CRC_BLOCK_BYTES)
             .weight_capacity(table_bytes as u64)
             .build();
@@ -152,7 +152,7 @@ impl Cache {
     }
 
     /// Returns the bytes of `range`, if it lies within one page and is cached.
-    pub(crate) fn get_page(&self, pages: Pages, range: Range<usize>) -> Option<Bytes> {
+    pub(crate) fn get_within_page(&self, pages: PagedExtent, range: Range<usize>) -> Option<Bytes> {
         let end = range.end;
         let (page, part) = pages.split(range).next()?;
         (part.end as usize == end).then(|| self.get(page, part))?
@@ -160,7 +160,11 @@ impl Cache {
 
     /// Returns the index of the first cached page among those that `range` overlaps, or `None` if
     /// none is cached.
-    pub(crate) fn first_cached_page(&self, pages: Pages, range: Range<usize>) -> Option<usize> {
+    pub(crate) fn first_cached_page_index(
+        &self,
+        pages: PagedExtent,
+        range: Range<usize>,
+    ) -> Option<usize> {
         let table = self.table.as_ref()?;
         pages
             .split(range)
@@ -169,36 +173,36 @@ impl Cache {
 
     /// Calls `offer` for the part of `range` in each page. The data of `range` is the concatenation
     /// of `chunks`.
-    pub(crate) fn offer_pages(&self, pages: Pages, range: Range<usize>, chunks: &[Bytes]) {
+    pub(crate) fn offer_pages(&self, pages: PagedExtent, range: Range<usize>, chunks: &[Bytes]) {
         if self.table.is_none() {
             return;
         }
         let (mut chunks, mut chunk) = (chunks.iter(), &[][..]);
-        let mut parts = Vec::new();
+        let mut page_slices = Vec::new();
         for (_, key) in pages.split(range) {
-            let mut missing_bytes = (key.end - key.start) as usize;
-            parts.clear();
-            while missing_bytes > 0 {
+            let mut remaining_bytes = (key.end - key.start) as usize;
+            page_slices.clear();
+            while remaining_bytes > 0 {
                 if chunk.is_empty() {
                     let Some(next_chunk) = chunks.next() else {
                         return;
                     };
                     chunk = next_chunk;
                 }
-                let (head, tail) = chunk.split_at(chunk.len().min(missing_bytes));
-                parts.push(head);
-                (chunk, missing_bytes) = (tail, missing_bytes - head.len());
+                let (head, tail) = chunk.split_at(chunk.len().min(remaining_bytes));
+                page_slices.push(head);
+                (chunk, remaining_bytes) = (tail, remaining_bytes - head.len());
             }
-            self.offer(key, &parts);
+            self.offer(key, &page_slices);
         }
     }
 
-    /// Returns the bytes of `requested_range`, a subrange of `extent`, if either range is cached.
-    fn get(&self, extent: StripeRange, requested_range: StripeRange) -> Option<Bytes> {
+    /// Returns the bytes of `requested_range`, a subrange of `whole_page`, if either range is cached.
+    fn get(&self, whole_page: StripeRange, requested_range: StripeRange) -> Option<Bytes> {
         let table = self.table.as_ref()?;
-        let candidates = [extent, requested_range]
+        let candidates = [whole_page, requested_range]
             .into_iter()
-            .take(if extent == requested_range { 1 } else { 2 });
+            .take(if whole_page == requested_range { 1 } else { 2 });
         for range in candidates {
             let Some(entry) = table.get(&range) else {
                 continue;
@@ -222,10 +226,10 @@ impl Cache {
         None
     }
 
-    /// Counts a cache miss, and caches the data of `range` (the concatenation of `parts`), which
+    /// Counts a cache miss, and caches the data of `range` (the concatenation of `slices`), which
     /// has just been read and verified. The data is admitted only if the same range was also read
     /// recently.
-    fn offer(&self, range: StripeRange, parts: &[impl AsRef<[u8]>]) {
+    fn offer(&self, range: StripeRange, slices: &[impl AsRef<[u8]>]) {
         let Some(table) = &self.table else { return };
         increment(&self.counters.cache_misses);
         let len = (range.end - range.start) as usize;
@@ -237,7 +241,7 @@ impl Cache {
         {
             return;
         }
-        let Some(entry) = self.copy_to_entry(len, parts) else {
+        let Some(entry) = self.copy_to_entry(len, slices) else {
             return;
         };
         table.insert(range, entry);
@@ -246,9 +250,9 @@ impl Cache {
             .store(table.weight(), Ordering::Relaxed);
     }
 
-    /// Copies the concatenation of `parts` into a new entry, and verifies the copy. Returns `None`
+    /// Copies the concatenation of `slices` into a new entry, and verifies the copy. Returns `None`
     /// if the cache is full or the copy's checksum does not match.
-    fn copy_to_entry(&self, len: usize, parts: &[impl AsRef<[u8]>]) -> Option<Entry> {
+    fn copy_to_entry(&self, len: usize, slices: &[impl AsRef<[u8]>]) -> Option<Entry> {
         let weight = (len + ENTRY_OVERHEAD_BYTES) as u64;
         let charge = MemoryCharge {
             used_bytes: self.used_bytes.clone(),
@@ -259,12 +263,12 @@ impl Cache {
             return None;
         }
         let mut buffer = Vec::with_capacity(len);
-        let parts = parts.iter().map(AsRef::as_ref);
-        parts
+        let slices = slices.iter().map(AsRef::as_ref);
+        slices
             .clone()
             .for_each(|part| buffer.extend_from_slice(part));
         let checksums: Arc<[u64]> = buffer.chunks(CRC_BLOCK_BYTES).map(crc64).collect();
-        let source_crc = parts.fold(0, |crc, part| {
+        let source_crc = slices.fold(0, |crc, part| {
             crc64_combine(crc, crc64(part), part.len() as u64)
         });
         let is_verified =
@@ -357,7 +361,7 @@ mod tests {
 
     const KIB: usize = 1 << 10;
 
-    fn cache(capacity_bytes: usize) -> Cache {
+    fn new_cache(capacity_bytes: usize) -> Cache {
         Cache::new(capacity_bytes, Arc::default())
     }
 
@@ -411,7 +415,7 @@ mod tests {
             lease: tenfour_types::LeaseId(2),
             counter: 3,
         };
-        let read = |start| {
+        let record_read = |start| {
             doorkeeper.check_and_insert(&StripeRange {
                 stripe,
                 digest: Digest([0; _]),
@@ -420,14 +424,14 @@ mod tests {
             })
         };
         assert_eq!(
-            [0, 1, 0, 1, 2, 0].map(read),
+            [0, 1, 0, 1, 2, 0].map(record_read),
             [false, false, true, true, false, false]
         );
     }
 
     #[test]
-    fn range_and_subranges_hit_from_third_read_on() {
-        let cache = cache(8 << 20);
+    fn range_and_subranges_are_cached_after_second_read() {
+        let cache = new_cache(8 << 20);
         let length = 100 * KIB + 77;
         assert_eq!(
             [(); 4].map(|()| read_through(&cache, 5, length)),
@@ -464,8 +468,8 @@ mod tests {
     }
 
     #[test]
-    fn range_of_large_extent_is_cached_separately() {
-        let cache = cache(8 << 20);
+    fn subrange_is_cached_without_its_extent() {
+        let cache = new_cache(8 << 20);
         let (extent, requested_range) = (stripe_range(1, 0..10 << 20), stripe_range(1, 5000..9000));
         for _ in 0..2 {
             assert_eq!(cache.get(extent, requested_range), None);
@@ -481,9 +485,9 @@ mod tests {
 
     #[test]
     fn unaligned_range_is_cached_page_by_page() {
-        let cache = cache(16 << 20);
+        let cache = new_cache(16 << 20);
         let (extent, range) = (700..700 + 4 * PAGE_BYTES + 9, 5000..3 * PAGE_BYTES);
-        let pages = Pages {
+        let pages = PagedExtent {
             extent: stripe_range(1, extent.clone()),
         };
         let stripe: Bytes = (0..extent.end).map(|index| (index % 251) as u8).collect();
@@ -492,7 +496,7 @@ mod tests {
             stripe.slice(900_000..range.end),
         ];
         for _ in 0..2 {
-            assert_eq!(cache.first_cached_page(pages, range.clone()), None);
+            assert_eq!(cache.first_cached_page_index(pages, range.clone()), None);
             cache.offer_pages(pages, range.clone(), &chunks);
         }
         let (second_page, third_page) = (700 + PAGE_BYTES, 700 + 2 * PAGE_BYTES);
@@ -502,18 +506,21 @@ mod tests {
             third_page..range.end,
         ] {
             assert_eq!(
-                cache.get_page(pages, part.clone()),
+                cache.get_within_page(pages, part.clone()),
                 Some(stripe.slice(part))
             );
         }
-        assert_eq!(cache.get_page(pages, 700..second_page), None);
-        assert_eq!(cache.get_page(pages, second_page..third_page + 1), None);
-        assert_eq!(cache.first_cached_page(pages, extent), Some(1));
+        assert_eq!(cache.get_within_page(pages, 700..second_page), None);
+        assert_eq!(
+            cache.get_within_page(pages, second_page..third_page + 1),
+            None
+        );
+        assert_eq!(cache.first_cached_page_index(pages, extent), Some(1));
     }
 
     #[test]
     fn corrupted_entries_are_not_served() {
-        let cache = cache(8 << 20);
+        let cache = new_cache(8 << 20);
         let (range, bytes) = (stripe_range(1, 0..40_000), test_data(1, 40_000));
         cache.offer(range, std::slice::from_ref(&bytes));
         cache.offer(range, std::slice::from_ref(&bytes));
@@ -551,7 +558,7 @@ mod tests {
 
     #[test]
     fn incomplete_data_is_not_cached() {
-        let cache = cache(8 << 20);
+        let cache = new_cache(8 << 20);
         let range = stripe_range(1, 0..1000);
         for _ in 0..3 {
             cache.offer(range, &[test_data(1, 999)]);
@@ -562,7 +569,7 @@ mod tests {
 
     #[test]
     fn scan_does_not_evict_hot_entries() {
-        let cache = cache(4 << 20);
+        let cache = new_cache(4 << 20);
         let hot_objects = 0..200;
         for _ in 0..4 {
             hot_objects.clone().for_each(|object| {
@@ -585,7 +592,7 @@ mod tests {
 
     #[test]
     fn evicted_entries_use_capacity_until_released() {
-        let cache = cache(4 << 20);
+        let cache = new_cache(4 << 20);
         let mut held_entries = Vec::new();
         for object in 0..64 {
             read_through(&cache, object, 256 * KIB);
@@ -606,7 +613,7 @@ mod tests {
 
     #[test]
     fn zero_capacity_disables_cache() {
-        let cache = cache(0);
+        let cache = new_cache(0);
         assert!(!(0..4).any(|_| read_through(&cache, 1, 100)));
         assert_eq!(cache.counters.cache_misses.load(Ordering::Relaxed), 0);
     }

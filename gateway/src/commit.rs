@@ -15,14 +15,16 @@ use crate::failpoints;
 use crate::gateway::Gateway;
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_metadata_client::api::index::{IndexDone, TOMBSTONES_DOCUMENT, VersionedIndexResponse};
+use tenfour_metadata_client::api::index::{
+    IndexSuccess, TOMBSTONES_DOCUMENT, VersionedIndexResponse,
+};
 use tenfour_metadata_client::api::{
     Config, Envelope, IndexCommand, IndexQuery, IndexRejection, IndexReply, IndexResponse,
 };
 use tenfour_metadata_client::{CommandTicket, MetadataError, ReadTicket, StripeTicket};
 use tenfour_ops::transfer::{AccessError, Authorize, AuthorizedBucket};
 use tenfour_ops::{OpError, replication, trace};
-use tenfour_remote::import::Dependency;
+use tenfour_remote::import::ImportPrerequisite;
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{
     BucketId, CommandId, ConfigVersion, MetaGroupId, ObjectKey, Scaled as _, UploadId,
@@ -104,12 +106,12 @@ impl Gateway {
         authorizer: &dyn Authorize,
         key: &ObjectKey,
         make_command: F,
-    ) -> Result<IndexDone, CommitError>
+    ) -> Result<IndexSuccess, CommitError>
     where
         F: Fn(&AuthorizedBucket, CommandId) -> IndexCommand + Send + Sync,
     {
         let authorization = self.authorize(authorizer).await?;
-        self.commit_stripes(
+        self.commit_with_stripes(
             authorizer,
             authorization,
             key,
@@ -124,7 +126,7 @@ impl Gateway {
     /// Like `commit`, for a command that references stripes which are already written. Fails with
     /// `NoSuchBucket` if the bucket's id is no longer `expected_bucket_id`, that is, if the bucket
     /// was deleted and recreated.
-    pub(crate) async fn commit_stripes<F>(
+    pub(crate) async fn commit_with_stripes<F>(
         &self,
         authorizer: &dyn Authorize,
         mut authorization: Authorization,
@@ -132,13 +134,13 @@ impl Gateway {
         expected_bucket_id: Option<BucketId>,
         mut stripe_tickets: Vec<StripeTicket>,
         make_command: F,
-    ) -> Result<(CommandId, IndexDone), CommitError>
+    ) -> Result<(CommandId, IndexSuccess), CommitError>
     where
         F: Fn(&AuthorizedBucket, CommandId) -> IndexCommand + Send + Sync,
     {
         // In a bucket that is being imported from another store, a command may first need its key
         // imported or tombstoned. This is the configuration version under which that was last done.
-        let mut prepared_config = None;
+        let mut import_prepared_at = None;
         for _ in 0..ATTEMPTS_MAX {
             if expected_bucket_id.is_some_and(|bucket_id| bucket_id != authorization.bucket.id) {
                 return Err(AccessError::NoSuchBucket.into());
@@ -146,8 +148,8 @@ impl Gateway {
             let ticket = self.lease().allocate_command();
             let command_id = ticket.id();
             let command = make_command(&authorization.bucket, command_id);
-            if prepared_config != Some(authorization.config_version)
-                && let Some(dependency) = Dependency::of(&command)
+            if import_prepared_at != Some(authorization.config_version)
+                && let Some(dependency) = ImportPrerequisite::for_command(&command)
                 && authorization
                     .bucket
                     .settings
@@ -159,10 +161,10 @@ impl Gateway {
                     Box::pin(import.prepare(key, dependency)).await?;
                 }
                 dependency.add_tombstone(self, authorizer, key).await?;
-                prepared_config = Some(authorization.config_version);
+                import_prepared_at = Some(authorization.config_version);
                 continue;
             }
-            let command = replication::prepare(
+            let command = replication::apply_replication_rules(
                 command,
                 &authorization.bucket.settings,
                 self.metadata().level(),
@@ -209,7 +211,7 @@ impl Gateway {
 
     /// Queries a metadata group. If the response shows that the group has a newer configuration,
     /// authorizes the request again before returning.
-    pub async fn index_query<F>(
+    pub async fn query_group<F>(
         &self,
         authorizer: &dyn Authorize,
         make_query: F,
@@ -222,7 +224,7 @@ impl Gateway {
             .map(|(_, response, _)| response.response)
     }
 
-    /// Like `index_query`, but also returns a read ticket. The stripes named in the response are
+    /// Like `query_group`, but also returns a read ticket. The stripes named in the response are
     /// not freed while the ticket is held.
     pub(crate) async fn query_with_ticket<F>(
         &self,
@@ -312,7 +314,7 @@ impl PendingCommand {
     async fn execute(
         self,
         envelope: Envelope<IndexCommand>,
-    ) -> (Result<IndexDone, CommitError>, Vec<StripeTicket>) {
+    ) -> (Result<IndexSuccess, CommitError>, Vec<StripeTicket>) {
         match trace::with_span("commit", tokio::spawn(self.send(envelope))).await {
             Ok(result) => result,
             // The task panicked or the runtime is shutting down, so the tickets were dropped
@@ -324,7 +326,7 @@ impl PendingCommand {
     async fn send(
         mut self,
         envelope: Envelope<IndexCommand>,
-    ) -> (Result<IndexDone, CommitError>, Vec<StripeTicket>) {
+    ) -> (Result<IndexSuccess, CommitError>, Vec<StripeTicket>) {
         self.stripes
             .iter_mut()
             .for_each(StripeTicket::mark_commit_sent);
@@ -345,7 +347,7 @@ impl PendingCommand {
     fn handle_reply(
         mut self,
         reply: Result<IndexReply, MetadataError>,
-    ) -> (Result<IndexDone, CommitError>, Vec<StripeTicket>) {
+    ) -> (Result<IndexSuccess, CommitError>, Vec<StripeTicket>) {
         match reply {
             Ok(Ok(output)) => {
                 self.ticket.mark_decided();
@@ -357,7 +359,9 @@ impl PendingCommand {
             // The outcome is unknown, since an earlier transmission of the command may have been
             // applied before the lease ended.
             Ok(Err(IndexRejection::LeaseEnded)) => {
-                self.gateway.shared.renew_lease(self.ticket.id().lease);
+                self.gateway
+                    .shared
+                    .replace_ended_lease(self.ticket.id().lease);
                 (Err(CommitError::OutcomeUnknown), Vec::new())
             }
             Ok(Err(

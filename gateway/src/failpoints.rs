@@ -72,7 +72,10 @@ pub fn trigger(name: &str) {
         return;
     };
     if failpoint.hits_left.fetch_sub(1, Ordering::Relaxed) == 1 {
-        tracing::warn!(name, "TENFOUR_STOP_AT: failpoint reached; aborting the process");
+        tracing::warn!(
+            name,
+            "TENFOUR_STOP_AT: failpoint reached; aborting the process"
+        );
         std::process::abort();
     }
 }

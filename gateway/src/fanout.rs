@@ -73,12 +73,12 @@ impl DurableStripe {
         stripe: &AddressedStripe,
         epoch: Epoch,
         placement: &Placement,
-        holders: &[Option<(DiskId, StoreAck)>; TOTAL_SHARDS],
+        acknowledged_copies: &[Option<(DiskId, StoreAck)>; TOTAL_SHARDS],
         transports: Transports,
     ) -> Option<Self> {
         let mut overrides = Vec::new();
         for index in stripe.shape().shards() {
-            let (disk, _) = holders[index.get()].as_ref()?;
+            let (disk, _) = acknowledged_copies[index.get()].as_ref()?;
             if placement.home_disks[index.get()] != *disk {
                 overrides.push(Override { index, disk: *disk });
             }
@@ -106,12 +106,12 @@ impl DurableStripe {
     }
 }
 
-/// Writes a stripe to the nodes. `on_start` is called once the shard headers are written and the
+/// Writes a stripe to the nodes. `on_buffers_final` is called once the shard headers are written and the
 /// stripe's buffers no longer change, just before the shards are posted.
 pub(crate) async fn write_stripe_shards(
     shared: &Shared,
     encoded_stripe: EncodedStripe,
-    on_start: impl FnOnce(&AddressedStripe),
+    on_buffers_final: impl FnOnce(&AddressedStripe),
 ) -> Result<DurableStripe, FanoutError> {
     let deadline = Instant::now() + shared.write_timeout;
     let Reservation {
@@ -138,7 +138,7 @@ pub(crate) async fn write_stripe_shards(
         .substitute_writes
         .fetch_add(substitute_count as u64, Ordering::Relaxed);
     let stripe = encoded_stripe.write_headers(&placement.initial_disks, map.epoch)?;
-    on_start(&stripe);
+    on_buffers_final(&stripe);
     let mut fanout = Fanout {
         shared,
         map,
@@ -149,7 +149,7 @@ pub(crate) async fn write_stripe_shards(
         attempts: Vec::with_capacity(TOTAL_SHARDS),
         durable_copies: std::array::from_fn(|_| None),
         standby_copies: std::array::from_fn(|_| None),
-        shards_needing_disk: VecDeque::new(),
+        shards_to_send: VecDeque::new(),
         failed_disks: Vec::new(),
         shards_awaiting_new_map: Vec::new(),
         shards_to_retry_on_home_disk: Vec::new(),
@@ -209,7 +209,7 @@ struct Fanout<'a> {
     /// used only if the shard's initial disk fails or does not respond in time.
     standby_copies: [Option<(DiskId, StoreAck)>; TOTAL_SHARDS],
     /// Shards that are waiting for a disk to be chosen for their next attempt.
-    shards_needing_disk: VecDeque<ShardIndex>,
+    shards_to_send: VecDeque<ShardIndex>,
     /// Disks that failed to store a shard of this stripe.
     failed_disks: Vec<DiskId>,
     /// Shards that were rejected because `map` is stale, and are waiting for a newer one.
@@ -241,7 +241,7 @@ impl<'a> Fanout<'a> {
                 (Some(credit), Some(record)) => self.post(index, disk, credit, record, None),
                 _ => {
                     self.shards_to_retry_on_home_disk.push(index);
-                    self.shards_needing_disk.push_back(index);
+                    self.shards_to_send.push_back(index);
                 }
             }
         }
@@ -277,7 +277,7 @@ impl<'a> Fanout<'a> {
             copy_buffer,
         });
         if post_failed {
-            self.request_substitute(index);
+            self.queue_next_attempt(index);
         }
     }
 
@@ -291,7 +291,7 @@ impl<'a> Fanout<'a> {
         let shape = self.stripe.shape();
         while shape.shards().any(|index| self.is_not_durable(index)) {
             if acquire_future.is_none() {
-                acquire_future = self.start_next_acquisition(deadline)?;
+                acquire_future = self.prepare_next_attempt(deadline)?;
             }
             if map_refresh.is_none() && !self.shards_awaiting_new_map.is_empty() {
                 map_refresh = Some(Box::pin(self.shared.newer_map(self.map.epoch)));
@@ -376,7 +376,7 @@ impl<'a> Fanout<'a> {
                 }
                 self.promote_standbys();
                 if self.standby_copies[index.get()].is_none() {
-                    self.request_substitute(index);
+                    self.queue_next_attempt(index);
                 }
             }
         }
@@ -475,7 +475,7 @@ impl<'a> Fanout<'a> {
                 })
             {
                 increment(&self.shared.counters.write_hedges);
-                self.request_substitute(index);
+                self.queue_next_attempt(index);
             }
         }
     }
@@ -486,19 +486,19 @@ impl<'a> Fanout<'a> {
             .is_some_and(Option::is_none)
     }
 
-    fn request_substitute(&mut self, index: ShardIndex) {
-        if self.is_not_durable(index) && !self.shards_needing_disk.contains(&index) {
-            self.shards_needing_disk.push_back(index);
+    fn queue_next_attempt(&mut self, index: ShardIndex) {
+        if self.is_not_durable(index) && !self.shards_to_send.contains(&index) {
+            self.shards_to_send.push_back(index);
         }
     }
 
     /// Picks a disk for the next shard that needs one, and starts acquiring a staging slot and a
     /// buffer for the shard.
-    fn start_next_acquisition(
+    fn prepare_next_attempt(
         &mut self,
         deadline: Instant,
     ) -> Result<Option<AcquireFuture<'a>>, FanoutError> {
-        while let Some(index) = self.shards_needing_disk.pop_front() {
+        while let Some(index) = self.shards_to_send.pop_front() {
             if !self.is_not_durable(index) {
                 continue;
             }
@@ -506,7 +506,7 @@ impl<'a> Fanout<'a> {
                 .attempts
                 .iter()
                 .any(|attempt| attempt.index == index && !attempt.is_finished);
-            let home_disk = self.take_home_disk(index);
+            let home_disk = self.take_home_disk_retry(index);
             let chosen_disk = if self.attempt_count(index) < ATTEMPTS_MAX {
                 home_disk.or_else(|| self.choose_substitute(index))
             } else {
@@ -539,7 +539,7 @@ impl<'a> Fanout<'a> {
     fn handle_acquired(&mut self, (index, disk, slot_and_buffer): AcquireResult<'a>) {
         // No slot or buffer was available in time; another disk may be faster.
         let Some((credit, mut copy_buffer)) = slot_and_buffer else {
-            return self.request_substitute(index);
+            return self.queue_next_attempt(index);
         };
         if !self.is_not_durable(index) {
             return;
@@ -562,7 +562,7 @@ impl<'a> Fanout<'a> {
             return self.shards_awaiting_new_map.push(index);
         }
         self.shards_to_retry_on_home_disk.push(index);
-        self.request_substitute(index);
+        self.queue_next_attempt(index);
     }
 
     /// Continues with a newer map. If no newer map exists, the rejected shards go to substitutes.
@@ -577,7 +577,7 @@ impl<'a> Fanout<'a> {
         }
         rejected_shards
             .into_iter()
-            .for_each(|index| self.request_substitute(index));
+            .for_each(|index| self.queue_next_attempt(index));
     }
 }
 

@@ -165,7 +165,7 @@ pub enum StartError {
         "fabric = {requested}: no node listens on this transport (the nodes offer: {registered}); use \
          a transport that the nodes offer, or auto"
     )]
-    NotOffered {
+    TransportNotOffered {
         requested: Provider,
         /// The transports that the nodes offer, separated by commas.
         registered: String,
@@ -173,7 +173,7 @@ pub enum StartError {
     #[error("failed to register memory for the fabric: {0}")]
     Memory(#[from] tenfour_rdma::OpenError),
     #[error("failed to start the hashing threads: {0}")]
-    Threads(std::io::Error),
+    HashingThreads(std::io::Error),
     /// The event configuration is invalid.
     #[error(transparent)]
     Events(#[from] EventsConfigError),
@@ -230,15 +230,15 @@ impl Gateway {
         )?);
         let domain = open_domain(&config)?;
         let counters = Arc::<Counters>::default();
-        let etag_factory =
-            EtagFactory::start(config.etag, counters.clone()).map_err(StartError::Threads)?;
+        let etag_factory = EtagFactory::start(config.etag, counters.clone())
+            .map_err(StartError::HashingThreads)?;
         // Acquire the lease last of all fallible steps, since an error return would leave it open.
         let lease = metadata.acquire_lease(&config.name).await?;
         let memory = Memory::new(domain.pool().clone(), config.memory_timeout.scaled());
         let nodes = Nodes::start(
             NodesConfig {
                 cluster: config.cluster,
-                upgrade_interval: config.fabric_upgrade_interval.scaled(),
+                endpoint_upgrade_interval: config.fabric_upgrade_interval.scaled(),
                 node_down_timeout: config.node_down_timeout.scaled(),
                 store_latency: LatencyTracker::new(
                     config.min_hedge_delay.scaled(),
@@ -284,7 +284,7 @@ impl Gateway {
             read_renewal_interval: config.read_renewal_interval.scaled(),
             replaced_read_timeout: config.replaced_read_timeout.scaled(),
             pin_commit_permits: tokio::sync::Semaphore::new(PIN_COMMITS_MAX),
-            lifecycle_day: config.lifecycle_day,
+            lifecycle_day_length: config.lifecycle_day,
             encryption: config.encryption,
             direct_reads: config.direct_reads,
             usage_cache: UsageCache::default(),
@@ -430,7 +430,7 @@ fn check_fabric_offered(fabric: Fabric, map: &ClusterMap) -> Result<(), StartErr
         .into_iter()
         .collect::<Vec<_>>()
         .join(", ");
-    Err(StartError::NotOffered {
+    Err(StartError::TransportNotOffered {
         requested: requested_provider,
         registered: offered_transport_list,
     })

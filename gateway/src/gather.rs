@@ -34,7 +34,7 @@ use tenfour_rdma::{Buffer, Frozen, Grant};
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::limits::{CRC_BLOCK_BYTES, TOTAL_SHARDS};
 use tenfour_types::record::shard_digest;
-use tenfour_types::shard_service::{ShardError, ShardRef, ShardTable};
+use tenfour_types::shard_service::{ShardChecksums, ShardError, ShardRef};
 use tenfour_types::{DiskId, Epoch, ShardIndex, StripeRow};
 use tokio::time::{Instant, sleep_until};
 
@@ -57,7 +57,7 @@ impl From<MemoryExhausted> for GatherError {
 /// future is not being polled.
 pub(crate) struct Gather {
     shared: Arc<Shared>,
-    flow: Flow,
+    memory_account: Flow,
     map: Arc<ClusterMap>,
     health_view: HealthView,
     row: Arc<StripeRow>,
@@ -70,7 +70,7 @@ pub(crate) struct Gather {
     fetched_blocks: Vec<FetchedBlocks>,
     fetches: Vec<Fetch>,
     inbox: Arc<Inbox<FetchResponse>>,
-    retry: RetryState,
+    retry_state: RetryState,
     /// The read timeout starts when the caller first waits for the result, since a gather that was
     /// started for read-ahead may be idle for arbitrarily long before that. `None` until then.
     deadline: Option<Instant>,
@@ -85,7 +85,7 @@ struct FetchedBlocks {
 
 /// The result of sending a batch of fetch requests.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum FetchStatus {
+enum SendStatus {
     AllSent,
     /// Some requests could not be sent, so other shards must be fetched.
     SomeFailed,
@@ -133,7 +133,7 @@ impl Gather {
             .ok_or_else(invalid_row_error)?;
         let mut gather = Self {
             shared: gateway_state.clone(),
-            flow,
+            memory_account: flow,
             map: gateway_state.metadata.map(),
             health_view: gateway_state.nodes.view_for_reading(),
             row: row.clone(),
@@ -144,10 +144,10 @@ impl Gather {
             fetched_blocks: Vec::new(),
             fetches: Vec::new(),
             inbox: Inbox::new(),
-            retry: RetryState::default(),
+            retry_state: RetryState::default(),
             deadline: None,
         };
-        gather.refresh_holders();
+        gather.refresh_shard_flags();
         if may_wait_for_resources {
             gather.restart_fetches().await?;
             return Ok(Some(gather));
@@ -155,7 +155,7 @@ impl Gather {
         let Some(fetches) = gather.next_fetches() else {
             return Ok(None);
         };
-        let has_memory = gather.try_send_fetches(fetches) != FetchStatus::NoMemory;
+        let has_memory = gather.try_send_fetches(fetches) != SendStatus::NoMemory;
         Ok(has_memory.then_some(gather))
     }
 
@@ -174,7 +174,7 @@ impl Gather {
             .into_iter()
             .filter_map(|shard_range| {
                 let mut nodes = map
-                    .holders(row, shard_range.index)
+                    .shard_locations(row, shard_range.index)
                     .filter_map(|disk| map.node_of(disk));
                 nodes.find_map(|node| gateway_state.nodes.link(node))
             });
@@ -193,13 +193,13 @@ impl Gather {
 
     /// Waits until all needed blocks have arrived or can be reconstructed.
     async fn wait_for_enough_shards(&mut self) -> Result<(), GatherError> {
-        let deadline = self.deadline();
+        let deadline = self.get_or_start_deadline();
         while !plan::has_enough_shards(&self.needed_ranges, &self.shards) {
             let fetches = self.plan_fetches_with_retry().await?;
             match self.try_send_fetches(fetches) {
-                FetchStatus::AllSent => {}
-                FetchStatus::SomeFailed => continue,
-                FetchStatus::NoMemory => {
+                SendStatus::AllSent => {}
+                SendStatus::SomeFailed => continue,
+                SendStatus::NoMemory => {
                     self.restart_fetches().await?;
                     continue;
                 }
@@ -211,10 +211,10 @@ impl Gather {
             let oldest_sent_at = self
                 .fetches
                 .iter()
-                .filter(|fetch| self.is_awaited(fetch))
+                .filter(|fetch| self.is_outstanding_and_timely(fetch))
                 .map(|fetch| fetch.sent_at)
                 .min();
-            let only_late_shards_remain = oldest_sent_at.is_none();
+            let has_no_timely_fetch = oldest_sent_at.is_none();
             let next_check_at = oldest_sent_at.map_or_else(
                 || Instant::now() + Self::max_backoff(),
                 |sent_at| sent_at + hedge_delay,
@@ -223,7 +223,7 @@ impl Gather {
             let awaited_count = self
                 .fetches
                 .iter()
-                .filter(|fetch| self.is_awaited(fetch))
+                .filter(|fetch| self.is_outstanding_and_timely(fetch))
                 .count();
             let inbox = self.inbox.clone();
             tokio::select! {
@@ -235,8 +235,8 @@ impl Gather {
                     if Instant::now() >= deadline {
                         return Err(self.unavailable_error());
                     }
-                    if only_late_shards_remain {
-                        self.recheck_connections();
+                    if has_no_timely_fetch {
+                        self.readmit_holders();
                     }
                     self.mark_late_shards();
                 }
@@ -245,7 +245,7 @@ impl Gather {
         Ok(())
     }
 
-    fn deadline(&mut self) -> Instant {
+    fn get_or_start_deadline(&mut self) -> Instant {
         *self
             .deadline
             .get_or_insert_with(|| Instant::now() + self.shared.read_timeout)
@@ -268,20 +268,20 @@ impl Gather {
             if let Some(fetches) = self.next_fetches() {
                 return Ok(fetches);
             }
-            if !self.retry_holders().await {
+            if !self.prepare_retry().await {
                 return Err(self.unavailable_error());
             }
         }
     }
 
-    fn try_send_fetches(&mut self, fetches: Vec<(ShardIndex, Range<usize>)>) -> FetchStatus {
+    fn try_send_fetches(&mut self, fetches: Vec<(ShardIndex, Range<usize>)>) -> SendStatus {
         if fetches.is_empty() {
-            return FetchStatus::AllSent;
+            return SendStatus::AllSent;
         }
         let lengths: Vec<usize> = fetches.iter().map(|(_, range)| range.len()).collect();
         match self.shared.memory.try_take(&lengths) {
             Some(buffers) => self.send_fetches(fetches, buffers),
-            None => FetchStatus::NoMemory,
+            None => SendStatus::NoMemory,
         }
     }
 
@@ -294,7 +294,11 @@ impl Gather {
         self.shards.iter_mut().for_each(ShardState::clear_blocks);
         let fetches = self.plan_fetches_with_retry().await?;
         let lengths: Vec<usize> = fetches.iter().map(|(_, range)| range.len()).collect();
-        let buffers = self.shared.memory.take_for(self.flow, &lengths).await?;
+        let buffers = self
+            .shared
+            .memory
+            .take_for_user(self.memory_account, &lengths)
+            .await?;
         self.send_fetches(fetches, buffers);
         Ok(())
     }
@@ -303,8 +307,8 @@ impl Gather {
         &mut self,
         fetches: Vec<(ShardIndex, Range<usize>)>,
         buffers: Vec<Buffer>,
-    ) -> FetchStatus {
-        let mut status = FetchStatus::AllSent;
+    ) -> SendStatus {
+        let mut status = SendStatus::AllSent;
         for ((index, range), buffer) in fetches.into_iter().zip(buffers) {
             if !self
                 .needed_ranges
@@ -315,7 +319,7 @@ impl Gather {
             }
             let Some((disk, _)) = self.next_holder(index) else {
                 self.shards[index.get()].is_failed = true;
-                status = FetchStatus::SomeFailed;
+                status = SendStatus::SomeFailed;
                 continue;
             };
             match self.send_fetch(index, disk, range.clone(), buffer) {
@@ -323,7 +327,7 @@ impl Gather {
                 Err(failure) => {
                     tracing::debug!(%index, %failure, "failed to send a shard fetch request to a node");
                     self.handle_fetch_failure(index, disk, failure);
-                    status = FetchStatus::SomeFailed;
+                    status = SendStatus::SomeFailed;
                 }
             }
         }
@@ -380,7 +384,7 @@ impl Gather {
     }
 
     /// Returns whether a fetch is outstanding and its shard is neither late nor failed.
-    fn is_awaited(&self, fetch: &Fetch) -> bool {
+    fn is_outstanding_and_timely(&self, fetch: &Fetch) -> bool {
         let shard = &self.shards[fetch.index.get()];
         fetch.is_in_flight(shard) && !shard.is_late && !shard.is_failed
     }
@@ -475,7 +479,7 @@ impl Gather {
         index: ShardIndex,
         range: &Range<usize>,
         grant: Grant,
-        checksum_table: &ShardTable,
+        checksum_table: &ShardChecksums,
     ) -> Result<Frozen, NodeError> {
         let bytes = grant.seal().await.into_buffer().freeze();
         if are_blocks_intact(&self.row, index, range.start, &bytes, checksum_table) {
@@ -521,7 +525,7 @@ fn are_blocks_intact(
     index: ShardIndex,
     offset: usize,
     blocks: &[u8],
-    table: &ShardTable,
+    table: &ShardChecksums,
 ) -> bool {
     let digest = shard_digest(row.id, index, table.payload_bytes, &table.block_sums);
     let matches_row = table.payload_bytes as usize == row.shard_bytes()

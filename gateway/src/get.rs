@@ -14,7 +14,7 @@ mod pinned;
 mod range;
 mod version;
 
-use crate::cache::{PAGE_BYTES, Pages, StripeRange};
+use crate::cache::{PAGE_BYTES, PagedExtent, StripeRange};
 use crate::commit::{Authorization, QueryError};
 use crate::gateway::Gateway;
 use crate::gather::{Gather, GatherError};
@@ -84,11 +84,11 @@ impl Gateway {
         //    the key's metadata group. Authorize against a configuration (buckets and users) at
         //    least as new as that group's. The version stays readable while the read ticket is
         //    held, even if the object is overwritten.
-        let queried_as_versioned = AtomicBool::new(false);
+        let used_versioned_query = AtomicBool::new(false);
         let build_query = |bucket: &AuthorizedBucket| {
             let group = self.metadata().group_of(bucket.id, key);
-            let (has_versions, bucket_id, key) = (bucket.has_versions(), bucket.id, key.clone());
-            queried_as_versioned.store(has_versions, Ordering::Relaxed);
+            let (has_versions, bucket_id, key) = (bucket.is_versioned(), bucket.id, key.clone());
+            used_versioned_query.store(has_versions, Ordering::Relaxed);
             let part_number = if let ReadRange::Part(number) = requested_range {
                 Some(number)
             } else {
@@ -125,25 +125,25 @@ impl Gateway {
             // The response may reveal that the bucket is versioned although the cached
             // configuration said otherwise. The unversioned query returns no version id, so the
             // lookup must be repeated.
-            if lookup_result.0.bucket.has_versions() == queried_as_versioned.load(Ordering::Relaxed)
+            if lookup_result.0.bucket.is_versioned() == used_versioned_query.load(Ordering::Relaxed)
             {
                 break lookup_result;
             }
         };
         let view_and_ticket = (object_view(response)?, ticket);
         let read_request = (key, version, requested_range);
-        self.open_view(authorizer, &authorization, read_request, view_and_ticket)
+        self.open_looked_up_version(authorizer, &authorization, read_request, view_and_ticket)
     }
 
     /// Opens the version that a metadata lookup returned.
-    fn open_view(
+    fn open_looked_up_version(
         &self,
         authorizer: &dyn Authorize,
         authorization: &Authorization,
         (key, version, requested_range): (&ObjectKey, Option<VersionRef>, ReadRange),
         (view, ticket): (Option<ObjectView>, ReadTicket),
     ) -> Result<OpenObject<ObjectReader>, ReadError> {
-        let has_versions = authorization.bucket.has_versions();
+        let has_versions = authorization.bucket.is_versioned();
         // An unversioned bucket has only the null version.
         let view =
             view.filter(|_| has_versions || matches!(version, None | Some(VersionRef::Null)));
@@ -193,18 +193,18 @@ impl Gateway {
             segments: segments.into(),
             are_segments_stale: false,
             delivered_offset: start,
-            position: start,
+            fetch_offset: start,
             end,
             key_state: if attributes.encryption.is_some() {
                 KeyState::Locked
             } else {
                 KeyState::Unencrypted
             },
-            flow: Flow::of(authorizer.account()),
+            memory_account: Flow::for_account(authorizer.account()),
             max_step_bytes: STRIPE_DATA_BYTES_MAX,
             copy_end_offset: start,
             buffer: ReadBuffer::default(),
-            ready_at: Instant::now(),
+            buffer_ready_at: Instant::now(),
             parked_buffer: None,
             version_pin: VersionPin::new(ticket),
             direct_read: None,
@@ -251,10 +251,10 @@ pub struct ObjectReader {
     /// Offset of the first byte not yet delivered.
     delivered_offset: u64,
     /// Offset of the first byte whose fetch has not started.
-    position: u64,
+    fetch_offset: u64,
     end: u64,
     key_state: KeyState,
-    flow: Flow,
+    memory_account: Flow,
     /// Maximum number of bytes in one step, that is, one read from the nodes or the cache.
     max_step_bytes: usize,
     /// Data before this offset is delivered as a copy, rather than lent to the client from the
@@ -262,7 +262,7 @@ pub struct ObjectReader {
     copy_end_offset: u64,
     buffer: ReadBuffer,
     /// When the currently buffered data became ready for the client.
-    ready_at: Instant,
+    buffer_ready_at: Instant,
     /// While the client consumes delivered data, the read buffer is parked here, so that other
     /// requests can evict it.
     parked_buffer: Option<ReadaheadHandle<ReadBuffer>>,
@@ -274,22 +274,22 @@ pub struct ObjectReader {
 #[async_trait::async_trait]
 impl BodyStream for ObjectReader {
     async fn next(&mut self) -> Option<Result<Bytes, ReadError>> {
-        self.resume();
+        self.unpark_buffer();
         loop {
             if let Some(bytes) = self.buffer.ready_chunks.pop_front() {
-                return Some(Ok(self.deliver(bytes)));
+                return Some(Ok(self.lend_or_copy(bytes)));
             }
             let result = match self.buffer.packages.pop_front() {
                 Some(packages) => self.decrypt(packages).map(Some),
                 // Boxed, so that returning buffered data does not allocate this large future.
-                None => match Box::pin(self.advance()).await {
+                None => match Box::pin(self.fill_buffer()).await {
                     Ok(true) => continue,
                     Ok(false) => return None,
                     Err(error) => Err(error),
                 },
             };
             if result.is_err() {
-                (self.position, self.buffer) = (self.end, ReadBuffer::default());
+                (self.fetch_offset, self.buffer) = (self.end, ReadBuffer::default());
             }
             return result.transpose();
         }
@@ -322,12 +322,12 @@ impl ObjectReader {
     /// Takes back the parked buffer. If the buffer was evicted, its data is gathered again in small
     /// steps, which grow while the client keeps up. Gathering whole stripes would waste most of a
     /// stripe each time a slow client's buffer is evicted.
-    fn resume(&mut self) {
+    fn unpark_buffer(&mut self) {
         if let Some(handle) = self.parked_buffer.take() {
             match handle.take() {
                 Some(buffer) => self.buffer = buffer,
                 None => {
-                    (self.position, self.max_step_bytes) =
+                    (self.fetch_offset, self.max_step_bytes) =
                         (self.delivered_offset, COPY_CHUNK_BYTES);
                 }
             }
@@ -342,9 +342,9 @@ impl ObjectReader {
     /// Returns the next data for the client: `bytes` itself if its pool memory can be lent, or else
     /// a copy of its first part, with the rest put back into the buffer. Lending is limited because
     /// the client may hold the result for a long time.
-    fn deliver(&mut self, mut bytes: Bytes) -> Bytes {
+    fn lend_or_copy(&mut self, mut bytes: Bytes) -> Bytes {
         let ready_chunks = &mut self.buffer.ready_chunks;
-        let is_last_step = self.position == self.end && self.buffer.prefetches.is_empty();
+        let is_last_step = self.fetch_offset == self.end && self.buffer.prefetches.is_empty();
         if is_last_step
             && self.end - self.delivered_offset <= COPY_CHUNK_BYTES as u64
             && !ready_chunks.is_empty()
@@ -410,7 +410,7 @@ impl ObjectReader {
     /// requests may evict.
     fn record_delivered(&mut self, byte_count: usize) {
         self.delivered_offset += byte_count as u64;
-        self.version_pin.start_renewal(
+        self.version_pin.renew_or_release(
             &self.gateway,
             &self.object,
             self.delivered_offset < self.end,
@@ -422,7 +422,7 @@ impl ObjectReader {
         if !self.buffer.is_empty() {
             let readahead = self.gateway.shared.memory.readahead_pool();
             self.parked_buffer =
-                Some(readahead.put(std::mem::take(&mut self.buffer), self.ready_at));
+                Some(readahead.put(std::mem::take(&mut self.buffer), self.buffer_ready_at));
         }
     }
 
@@ -432,17 +432,17 @@ impl ObjectReader {
     fn prepare_first_stripe(&mut self) -> Transports {
         let contains_fetch_offset = |segment: &&Segment| {
             (segment.object_offset..segment.object_offset + u64::from(segment.extent.bytes))
-                .contains(&self.position)
+                .contains(&self.fetch_offset)
         };
         let segment = self
             .segments
             .iter()
             .find(contains_fetch_offset)
-            .filter(|_| self.position < self.end)
+            .filter(|_| self.fetch_offset < self.end)
             .cloned();
         match segment {
             None => Transports::default(),
-            Some(segment) if self.take_cached(&segment) => Transports::cached(),
+            Some(segment) if self.buffer_cached_page(&segment) => Transports::cached(),
             Some(segment) => Gather::expected_transports(
                 &self.gateway.shared,
                 &segment.row,
@@ -452,10 +452,11 @@ impl ObjectReader {
     }
 
     /// Buffers the rest of the page at `position` from the cache. Returns false on a miss.
-    fn take_cached(&mut self, segment: &Segment) -> bool {
-        let step = self.next_step(segment, self.bytes_in_pages(segment, 1));
+    fn buffer_cached_page(&mut self, segment: &Segment) -> bool {
+        let step = self.next_step(segment, self.bytes_to_end_of_pages(segment, 1));
         let cache = &self.gateway.shared.cache;
-        let Some(bytes) = cache.get_page(self.cache_pages_for(segment), step.stored_range.clone())
+        let Some(bytes) =
+            cache.get_within_page(self.cache_pages_for(segment), step.stored_range.clone())
         else {
             return false;
         };
@@ -466,21 +467,21 @@ impl ObjectReader {
 
     /// Moves `position` past a step, and doubles the size limit of the next step.
     fn advance_past(&mut self, step: &ReadStep) {
-        self.position += step.plaintext_bytes as u64;
+        self.fetch_offset += step.plaintext_bytes as u64;
         self.max_step_bytes = (self.max_step_bytes * 2).min(STRIPE_DATA_BYTES_MAX);
     }
 
     /// Returns the number of object bytes from `position` to the end of `page_count` cache pages,
     /// counting the page that contains `position`.
-    fn bytes_in_pages(&self, segment: &Segment, page_count: usize) -> usize {
+    fn bytes_to_end_of_pages(&self, segment: &Segment, page_count: usize) -> usize {
         let page_bytes = match self.key_state {
             KeyState::Unencrypted => PAGE_BYTES,
             KeyState::Locked | KeyState::Unlocked(_) => PAGE_PLAINTEXT_BYTES,
         };
-        page_count * page_bytes - (self.position - segment.object_offset) as usize % page_bytes
+        page_count * page_bytes - (self.fetch_offset - segment.object_offset) as usize % page_bytes
     }
 
-    fn cache_pages_for(&self, segment: &Segment) -> Pages {
+    fn cache_pages_for(&self, segment: &Segment) -> PagedExtent {
         let Extent {
             stripe,
             offset,
@@ -490,7 +491,7 @@ impl ObjectReader {
             KeyState::Unencrypted => bytes,
             KeyState::Locked | KeyState::Unlocked(_) => stored_bytes(bytes as usize) as u32,
         };
-        Pages {
+        PagedExtent {
             extent: StripeRange {
                 stripe,
                 digest: segment.row.digests[TOTAL_SHARDS - 1],
@@ -502,8 +503,9 @@ impl ObjectReader {
 
     /// Plans a read of about `max_bytes` within `segment`, which must contain `position`.
     fn next_step(&self, segment: &Segment, max_bytes: usize) -> ReadStep {
-        let (extent, offset_in_segment) = (segment.extent, self.position - segment.object_offset);
-        let end = (u64::from(extent.bytes)).min(offset_in_segment + self.end - self.position);
+        let (extent, offset_in_segment) =
+            (segment.extent, self.fetch_offset - segment.object_offset);
+        let end = (u64::from(extent.bytes)).min(offset_in_segment + self.end - self.fetch_offset);
         let requested_range = offset_in_segment as usize..end as usize;
         let (requested_range, packages) = if let KeyState::Unencrypted = self.key_state {
             (
@@ -529,13 +531,13 @@ impl ObjectReader {
 
     /// Buffers the next stripe's data or the next cached page, and starts prefetching the stripes
     /// after it. Returns false at the end of the range. Cancel safe.
-    async fn advance(&mut self) -> Result<bool, ReadError> {
+    async fn fill_buffer(&mut self) -> Result<bool, ReadError> {
         if self.buffer.prefetches.is_empty() {
-            if self.position >= self.end {
+            if self.fetch_offset >= self.end {
                 return Ok(false);
             }
             let segment = self.current_segment().await?;
-            if !self.take_cached(&segment) {
+            if !self.buffer_cached_page(&segment) {
                 self.start_fetch(&segment, true).await?;
             }
         }
@@ -549,8 +551,9 @@ impl ObjectReader {
                 Ok(chunks) => chunks,
                 // The data may have moved since the fetch was planned, and a renewed ticket does
                 // not protect the old location. Look up the segments again and retry.
-                Err(_) if self.version_pin.take_retry(self.delivered_offset) => {
-                    (self.position, self.buffer) = (self.delivered_offset, ReadBuffer::default());
+                Err(_) if self.version_pin.should_retry_fetch(self.delivered_offset) => {
+                    (self.fetch_offset, self.buffer) =
+                        (self.delivered_offset, ReadBuffer::default());
                     self.segments.clear();
                     return Ok(true);
                 }
@@ -563,7 +566,7 @@ impl ObjectReader {
                 self.buffer.add(&step, chunks);
             }
         }
-        self.ready_at = Instant::now();
+        self.buffer_ready_at = Instant::now();
         if let Err(error) = self.read_ahead().await {
             // The buffered data can still be delivered. The failed fetch is retried when its data
             // is needed.
@@ -574,7 +577,7 @@ impl ObjectReader {
 
     /// Starts as many prefetches as memory allows, up to the next cached page.
     async fn read_ahead(&mut self) -> Result<(), ReadError> {
-        while self.max_step_bytes == STRIPE_DATA_BYTES_MAX && self.position < self.end {
+        while self.max_step_bytes == STRIPE_DATA_BYTES_MAX && self.fetch_offset < self.end {
             let memory = &self.gateway.shared.memory;
             let has_memory = match self.buffer.prefetches.len() {
                 0 => memory.try_free_half_of_pool(),
@@ -607,17 +610,17 @@ impl ObjectReader {
         );
         match shared
             .cache
-            .first_cached_page(pages, step.stored_range.clone())
+            .first_cached_page_index(pages, step.stored_range.clone())
         {
             Some(0) if !may_wait => return Ok(false),
             None | Some(0) => {}
             Some(page_count) => {
-                step = self.next_step(segment, self.bytes_in_pages(segment, page_count));
+                step = self.next_step(segment, self.bytes_to_end_of_pages(segment, page_count));
             }
         }
         let range = step.stored_range.clone();
         let Some(gather) = single_flight
-            .read(shared, self.flow, &segment.row, range, may_wait)
+            .read(shared, self.memory_account, &segment.row, range, may_wait)
             .await?
         else {
             return Ok(false);
@@ -650,9 +653,9 @@ impl ObjectReader {
         for _ in 0..2 {
             while let Some(segment) = self.segments.front() {
                 let end = segment.object_offset + u64::from(segment.extent.bytes);
-                if end <= self.position {
+                if end <= self.fetch_offset {
                     self.segments.pop_front();
-                } else if segment.object_offset <= self.position {
+                } else if segment.object_offset <= self.fetch_offset {
                     return Ok(segment.clone());
                 } else {
                     break;
@@ -670,7 +673,7 @@ impl ObjectReader {
 
     /// Looks up the segments from `position` on. Returns `None` if the version no longer exists.
     async fn query_segments(&mut self) -> Result<Option<VecDeque<Segment>>, ReadError> {
-        let range = (self.position, self.end);
+        let range = (self.fetch_offset, self.end);
         if let Some(segments) = self.version_pin.cached_segments(range) {
             return Ok(Some(segments));
         }

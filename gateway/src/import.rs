@@ -12,7 +12,7 @@ use tenfour_types::BucketId;
 impl Gateway {
     /// Returns the bucket's import, according to the cached configuration.
     pub fn import(&self, bucket: BucketId) -> Option<Import> {
-        self.import_with(
+        self.import_with_settings(
             bucket,
             ImportSettings::for_bucket(&self.metadata().config(), bucket)?,
         )
@@ -20,21 +20,25 @@ impl Gateway {
 
     /// Returns an import of `bucket` with these settings, which need not be stored in the bucket's
     /// configuration yet. Returns `None` if the bucket does not exist.
-    pub fn import_with(&self, bucket: BucketId, settings: ImportSettings) -> Option<Import> {
+    pub fn import_with_settings(
+        &self,
+        bucket: BucketId,
+        settings: ImportSettings,
+    ) -> Option<Import> {
         Some(Import {
             backend: Arc::new(self.clone()),
             metadata: self.metadata().clone(),
             shared: self.shared.imports.clone(),
             bucket: self.metadata().config().bucket_by_id(bucket)?.clone(),
             settings: Arc::new(settings),
-            is_job: false,
+            is_background_job: false,
         })
     }
 
     /// Returns the import of a request's bucket, according to the cached configuration. Call it
     /// only after the request's metadata lookup (which found no such key), because that lookup
     /// brings the cached configuration up to date.
-    pub(crate) fn import_for(
+    pub(crate) fn import_for_request(
         &self,
         authorizer: &dyn Authorize,
     ) -> Result<Option<Import>, AccessError> {

@@ -16,8 +16,8 @@ const SAMPLES_PER_RECOMPUTE: u32 = 32;
 
 pub(crate) struct LatencyTracker {
     buckets: [AtomicU32; BUCKET_COUNT],
-    sample_count: AtomicU32,
-    delay_micros: AtomicU64,
+    samples_since_decay: AtomicU32,
+    hedge_delay_micros: AtomicU64,
     min_delay: Duration,
     max_delay: Duration,
 }
@@ -26,8 +26,8 @@ impl LatencyTracker {
     pub(crate) fn new(min_delay: Duration, max_delay: Duration) -> Self {
         Self {
             buckets: std::array::from_fn(|_| AtomicU32::new(0)),
-            sample_count: AtomicU32::new(0),
-            delay_micros: AtomicU64::new(min_delay.as_micros() as u64),
+            samples_since_decay: AtomicU32::new(0),
+            hedge_delay_micros: AtomicU64::new(min_delay.as_micros() as u64),
             min_delay,
             max_delay: max_delay.max(min_delay),
         }
@@ -38,12 +38,12 @@ impl LatencyTracker {
         if let Some(bucket) = self.buckets.get(bucket_index(elapsed)) {
             bucket.fetch_add(1, Ordering::Relaxed);
         }
-        let sample_count = self.sample_count.fetch_add(1, Ordering::Relaxed) + 1;
+        let sample_count = self.samples_since_decay.fetch_add(1, Ordering::Relaxed) + 1;
         if sample_count.is_multiple_of(SAMPLES_PER_RECOMPUTE) {
             self.recompute_delay();
         }
         if sample_count >= SAMPLES_PER_DECAY {
-            self.sample_count.store(0, Ordering::Relaxed);
+            self.samples_since_decay.store(0, Ordering::Relaxed);
             for bucket in &self.buckets {
                 bucket.store(bucket.load(Ordering::Relaxed) / 2, Ordering::Relaxed);
             }
@@ -52,7 +52,7 @@ impl LatencyTracker {
 
     /// Returns the delay after which a request is hedged.
     pub(crate) fn hedge_delay(&self) -> Duration {
-        Duration::from_micros(self.delay_micros.load(Ordering::Relaxed))
+        Duration::from_micros(self.hedge_delay_micros.load(Ordering::Relaxed))
     }
 
     fn recompute_delay(&self) {
@@ -72,7 +72,7 @@ impl LatencyTracker {
             tail_samples -= count;
         }
         let delay = (bucket_upper_bound(p99_bucket) * 3 / 2).clamp(self.min_delay, self.max_delay);
-        self.delay_micros
+        self.hedge_delay_micros
             .store(delay.as_micros() as u64, Ordering::Relaxed);
     }
 }

@@ -38,4 +38,4 @@ pub use jobs::backup::{BackupError, BackupScheduler};
 pub use jobs::delivery::EventDelivery;
 pub use jobs::lifecycle::LifecycleTask;
 pub use jobs::repack::Repacker;
-pub use jobs::restripe::{RestripeProgress, Restriper};
+pub use jobs::restripe::{RestripePassResult, Restriper};

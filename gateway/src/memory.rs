@@ -32,7 +32,7 @@ use tenfour_encryption::PACKAGE_PLAINTEXT_BYTES;
 use tenfour_rdma::{Buffer, Frozen, Pool};
 use tenfour_types::record::RECORD_BYTES_MAX;
 use tokio::time::{sleep, timeout};
-use turns::Turns;
+use turns::FairLock;
 
 /// Maximum number of spares. They also take at most 1/`SPARES_POOL_DIVISOR` of the pool.
 const SPARES_MAX: usize = 12;
@@ -52,7 +52,7 @@ const SPARE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 pub(crate) struct Memory {
     pool: Pool,
-    allocation_lock: Turns,
+    allocation_lock: FairLock,
     acquire_timeout: Duration,
     readahead_pool: Arc<ReadaheadPool>,
     lent_bytes: Arc<AtomicUsize>,
@@ -88,7 +88,7 @@ impl Memory {
         let (readahead_pool, lent_bytes) = Default::default();
         let [encrypt_buffers, decrypt_buffers] = [1, DECRYPT_BATCH_PACKAGES]
             .map(|package_count| BufferPool::new(package_count * PACKAGE_PLAINTEXT_BYTES));
-        let allocation_lock = Turns::new();
+        let allocation_lock = FairLock::new();
         Self {
             pool,
             allocation_lock,
@@ -101,14 +101,14 @@ impl Memory {
         }
     }
 
-    /// Like `take_for`, for the gateway's own work and for work that serves several users.
+    /// Like `take_for_user`, for the gateway's own work and for work that serves several users.
     pub(crate) async fn take(&self, lengths: &[usize]) -> Result<Vec<Buffer>, MemoryExhausted> {
-        self.take_for(Flow::default(), lengths).await
+        self.take_for_user(Flow::default(), lengths).await
     }
 
     /// Waits for one buffer of each length. To avoid deadlock, the caller must hold no other pool
     /// memory, except for prefetches that [`Memory::has_headroom_for`] allowed.
-    pub(crate) async fn take_for(
+    pub(crate) async fn take_for_user(
         &self,
         user_flow: Flow,
         lengths: &[usize],
@@ -119,7 +119,7 @@ impl Memory {
         let allocation_future = async {
             let bytes = lengths.iter().sum();
             let _turn = self.allocation_lock.take(user_flow, bytes).await;
-            self.reclaim(bytes);
+            self.evict_until_free(bytes);
             let mut buffers = Vec::with_capacity(lengths.len());
             for length in lengths {
                 buffers.push(self.allocate_buffer(*length).await?);
@@ -139,8 +139,8 @@ impl Memory {
                 Err(_) => {
                     // Evict at least one reader's buffer even if enough memory is free in total,
                     // since that memory may be fragmented.
-                    self.readahead_pool.reclaim_oldest();
-                    self.reclaim(bytes);
+                    self.readahead_pool.evict_oldest();
+                    self.evict_until_free(bytes);
                 }
             }
         }
@@ -148,10 +148,10 @@ impl Memory {
 
     /// Evicts the buffers of slow readers until `bytes` are free. An evicted buffer counts as free
     /// even if a node is still writing to it.
-    fn reclaim(&self, bytes: usize) {
+    fn evict_until_free(&self, bytes: usize) {
         let mut free_bytes = self.pool.free_bytes();
         while free_bytes < bytes
-            && let Some(reclaimed_bytes) = self.readahead_pool.reclaim_oldest()
+            && let Some(reclaimed_bytes) = self.readahead_pool.evict_oldest()
         {
             free_bytes += reclaimed_bytes;
         }
@@ -193,7 +193,7 @@ impl Memory {
     /// Returns whether that much is free, in which case read-ahead cannot starve other requests.
     pub(crate) fn try_free_half_of_pool(&self) -> bool {
         let half_capacity = self.pool.capacity_bytes() / 2;
-        self.reclaim(half_capacity + 1);
+        self.evict_until_free(half_capacity + 1);
         self.pool.free_bytes() > half_capacity
     }
 
@@ -224,13 +224,13 @@ impl Memory {
         loop {
             if let Some(buffer) = self.pool.try_lease(bytes) {
                 return RecordBuffer {
-                    owner: None,
+                    return_spare_to: None,
                     buffer: Some(buffer),
                 };
             }
             if let Some(buffer) = self.spares.lock().take() {
                 return RecordBuffer {
-                    owner: Some(self),
+                    return_spare_to: Some(self),
                     buffer: Some(buffer),
                 };
             }
@@ -262,7 +262,7 @@ impl Drop for LentBytes {
 pub(crate) struct RecordBuffer<'a> {
     /// If the buffer is a spare, the `Memory` to which it must be returned. `None` for a pool
     /// buffer.
-    owner: Option<&'a Memory>,
+    return_spare_to: Option<&'a Memory>,
     buffer: Option<Buffer>,
 }
 
@@ -277,7 +277,7 @@ impl<'a> RecordBuffer<'a> {
         let frozen_buffer = self.buffer.take()?.freeze();
         let record = frozen_buffer.slice(0..len);
         let guard = RecordBufferGuard {
-            owner: self.owner,
+            owner: self.return_spare_to,
             buffer: Some(frozen_buffer),
         };
         Some((guard, record?))
@@ -286,7 +286,7 @@ impl<'a> RecordBuffer<'a> {
 
 impl Drop for RecordBuffer<'_> {
     fn drop(&mut self) {
-        if let (Some(owner), Some(buffer)) = (self.owner, self.buffer.take()) {
+        if let (Some(owner), Some(buffer)) = (self.return_spare_to, self.buffer.take()) {
             owner.spares.lock().free_buffers.push(buffer);
         }
     }
@@ -376,7 +376,7 @@ mod tests {
     #[tokio::test]
     async fn spare_returns_when_last_slice_is_dropped() {
         let memory = test_memory(16 << 20);
-        let remaining_memory = memory
+        let rest_of_pool = memory
             .take(&[12 << 20, memory.pool.free_bytes() - (12 << 20)])
             .await
             .unwrap();
@@ -393,7 +393,7 @@ mod tests {
             .await
             .unwrap();
         assert_eq!(spare.bytes().len(), RECORD_BYTES_MAX);
-        drop(remaining_memory);
+        drop(rest_of_pool);
         assert_eq!(
             memory.acquire_record_buffer(100).await.bytes().len(),
             100,

@@ -12,7 +12,7 @@
 //! row; the metadata service counts how many of the stripe's bytes belong to live objects.
 //!
 //! Invariant: while any object is pending, a task is scheduled to write it
-//! ([`is_write_scheduled`](State::is_write_scheduled)).
+//! ([`is_write_scheduled`](PackerState::is_write_scheduled)).
 
 mod batch_timer;
 mod layout;
@@ -54,10 +54,10 @@ const OBJECT_OVERHEAD_BYTES: usize = 1 << 10;
 /// Collects a gateway's small objects, and writes them in shared stripes.
 pub(crate) struct Packer {
     shared: Arc<Shared>,
-    state: Mutex<State>,
+    state: Mutex<PackerState>,
     /// Wakes the writer task when the batch may be due earlier than planned.
-    flush_notify: Notify,
-    budget: Arc<Semaphore>,
+    batch_due_notify: Notify,
+    memory_budget: Arc<Semaphore>,
     budget_timeout: Duration,
 }
 
@@ -67,7 +67,7 @@ pub(crate) struct SmallObject {
     /// The object's encryption key. The object is encrypted only when it is copied into the stripe,
     /// because the ciphertext depends on its stripe id and offset.
     data_key: Option<DataKey>,
-    _permit: OwnedSemaphorePermit,
+    _budget_permit: OwnedSemaphorePermit,
 }
 
 /// The location of an object that is durable but not yet committed.
@@ -91,7 +91,7 @@ pub(crate) struct Batch {
 }
 
 #[derive(Default)]
-struct State {
+struct PackerState {
     pending_by_group: PendingByGroup,
     timer: BatchTimer,
     /// Whether a task is scheduled to write the pending objects.
@@ -140,8 +140,8 @@ impl Packer {
         Arc::new(Self {
             shared: gateway_state,
             state: Mutex::default(),
-            flush_notify: Notify::new(),
-            budget,
+            batch_due_notify: Notify::new(),
+            memory_budget: budget,
             budget_timeout,
         })
     }
@@ -161,7 +161,7 @@ impl Packer {
         if !(1..=SMALL_BYTES_MAX).contains(&size) {
             return Ok(None);
         }
-        let (budget, charged_bytes) = (self.budget.clone(), size + OBJECT_OVERHEAD_BYTES);
+        let (budget, charged_bytes) = (self.memory_budget.clone(), size + OBJECT_OVERHEAD_BYTES);
         let permit = if size <= TINY_BYTES_MAX {
             let acquire_result = timeout(
                 self.budget_timeout,
@@ -182,7 +182,7 @@ impl Packer {
         Ok(permit.map(|permit| SmallObject {
             bytes: vec![0; size],
             data_key: data_key.cloned(),
-            _permit: permit,
+            _budget_permit: permit,
         }))
     }
 
@@ -197,8 +197,8 @@ impl Packer {
         handle
     }
 
-    /// Like `write`, for several objects that go into the same stripe.
-    pub(crate) fn write_together(
+    /// Like `write_group`, for several objects that go into the same stripe.
+    pub(crate) fn enqueue_together(
         self: &Arc<Self>,
         group: MetaGroupId,
         objects: Vec<SmallObject>,
@@ -212,7 +212,7 @@ impl Packer {
         let mut state = self.state.lock();
         let objects = state.pending_by_group.entry(group).or_default();
         objects.extend(new_objects);
-        if is_full(objects.iter().map(|object| object.small_object.bytes.len())) {
+        if fills_stripe(objects.iter().map(|object| object.small_object.bytes.len())) {
             let ready_batch = state.take_batch(self);
             drop(state);
             tokio::spawn(write_batch(ready_batch));
@@ -221,7 +221,7 @@ impl Packer {
             drop(state);
             tokio::spawn(write_batch_when_due(self.clone()));
         } else if state.batch_deadline().is_none() {
-            self.flush_notify.notify_one();
+            self.batch_due_notify.notify_one();
         }
     }
 
@@ -261,7 +261,7 @@ fn new_pending_object(small_object: SmallObject) -> (PendingObject, PackHandle) 
 /// group can starve.
 type ReadyBatch = (Arc<Batch>, PendingByGroup);
 
-impl State {
+impl PackerState {
     fn batch_deadline(&self) -> Option<Instant> {
         self.timer
             .batch_deadline(count_objects(&self.pending_by_group), Instant::now())
@@ -290,7 +290,7 @@ fn count_objects(pending_by_group: &PendingByGroup) -> usize {
 /// or each shard would be at least as large as the longest object (and as `TINY_BYTES_MAX`). An
 /// object then spans at most two shards, so a larger stripe would not make a GET read from
 /// noticeably fewer nodes.
-pub(crate) fn is_full(lengths: impl Iterator<Item = usize> + Clone) -> bool {
+pub(crate) fn fills_stripe(lengths: impl Iterator<Item = usize> + Clone) -> bool {
     let longest_bytes = lengths.clone().max().unwrap_or(0).max(TINY_BYTES_MAX);
     lengths.clone().sum::<usize>() >= DATA_SHARDS * longest_bytes
         || lengths.count() >= STRIPE_OBJECTS_MAX
@@ -304,7 +304,7 @@ async fn write_batch_when_due(packer: Arc<Packer>) {
         match packer.try_take_batch() {
             Ok(ready_batch) => break ready_batch,
             Err(deadline) => tokio::select! {
-                () = packer.flush_notify.notified() => {}
+                () = packer.batch_due_notify.notified() => {}
                 () = sleep_until(deadline) => {}
             },
         }
@@ -322,21 +322,21 @@ async fn write_batch((batch, pending_by_group): ReadyBatch) {
     let first_group = non_empty_groups.next();
     for (group, objects) in non_empty_groups {
         let batch = batch.clone();
-        tokio::spawn(async move { batch.write(group, objects).await });
+        tokio::spawn(async move { batch.write_group(group, objects).await });
     }
     if let Some((group, objects)) = first_group {
-        batch.write(group, objects).await;
+        batch.write_group(group, objects).await;
     }
 }
 
 impl Batch {
-    async fn write(self: &Arc<Self>, group: MetaGroupId, objects: Vec<PendingObject>) {
+    async fn write_group(self: &Arc<Self>, group: MetaGroupId, objects: Vec<PendingObject>) {
         // The write is shared, so record it in the trace of only the first traced object, if any.
         let trace = objects
             .iter()
             .find_map(|pending_object| pending_object.trace.clone());
         let shared = &self.packer.shared;
-        let shapes = shared.metadata.map().shapes();
+        let shapes = shared.metadata.map().allowed_shapes();
         let writes = split_to_fit(objects, *shapes.end())
             .into_iter()
             .map(|objects| write_stripe(self, group, &shapes, objects));
@@ -358,7 +358,7 @@ impl Drop for Batch {
             Instant::now(),
         );
         if state.is_write_scheduled {
-            packer.flush_notify.notify_one();
+            packer.batch_due_notify.notify_one();
         }
     }
 }
@@ -398,7 +398,7 @@ async fn write_stripe(
         .iter()
         .map(|small_object| small_object.bytes.len())
         .collect();
-    match make_durable(shared, ticket.id(), shapes, small_objects).await {
+    match encode_and_write_stripe(shared, ticket.id(), shapes, small_objects).await {
         Ok((layout, stripe)) => {
             let transports = stripe.transports();
             let stripe_row = stripe.into_row();
@@ -455,7 +455,7 @@ fn fill_stripe(
                     .encrypted_bytes
                     .fetch_add(small_object.bytes.len() as u64, Ordering::Relaxed);
                 builder.append(
-                    &key.sealer(stripe_id, range.start as u32)
+                    &key.extent_encryptor(stripe_id, range.start as u32)
                         .seal_all(&small_object.bytes),
                 );
             }
@@ -465,7 +465,7 @@ fn fill_stripe(
     Some(builder)
 }
 
-async fn make_durable(
+async fn encode_and_write_stripe(
     gateway_state: &Shared,
     stripe_id: StripeId,
     shapes: &RangeInclusive<Shape>,

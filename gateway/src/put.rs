@@ -37,15 +37,15 @@ use std::task::Poll;
 use tenfour_encryption::plaintext_bytes;
 use tenfour_erasure::geometry::StripeGeometry;
 use tenfour_metadata_client::StripeTicket;
-use tenfour_metadata_client::api::index::IndexDone;
+use tenfour_metadata_client::api::index::IndexSuccess;
 use tenfour_metadata_client::api::{IndexCommand, IndexRejection, Part};
-use tenfour_ops::attributes::{self, split};
+use tenfour_ops::attributes::{self, split_attributes};
 use tenfour_ops::counters::increment;
 use tenfour_ops::identity::VersionIdentity;
 use tenfour_ops::now_ms;
 use tenfour_ops::trace;
 use tenfour_ops::transfer::{
-    AccessError, Authorize, AuthorizedBucket, BodySummary, Destination, PutResult, Source,
+    AccessError, Authorize, AuthorizedBucket, BodySummary, PutResult, Source, WriteDestination,
     WriteError,
 };
 use tenfour_ops::transport::Transports;
@@ -63,13 +63,13 @@ impl Gateway {
     pub async fn put(
         &self,
         authorizer: &dyn Authorize,
-        destination: Destination,
+        destination: WriteDestination,
         source: &mut dyn Source,
     ) -> Result<PutResult, WriteError> {
         validate_request(&destination, source.size())?;
-        if let Destination::Object { headers, .. } = &destination {
+        if let WriteDestination::Object { headers, .. } = &destination {
             let level_check = attributes::check_feature_level(headers, self.metadata().level());
-            level_check.map_err(|error| WriteError::LevelTooLow(error.to_string()))?;
+            level_check.map_err(|error| WriteError::InsufficientFeatureLevel(error.to_string()))?;
         }
 
         // 0. Authorize against this gateway's cached configuration. The commit (step 7) is rejected
@@ -80,7 +80,7 @@ impl Gateway {
             .group_of(authorization.bucket.id, destination.key());
 
         let (summary, durable_data) = self
-            .write_stripes(group, Flow::of(authorizer.account()), source)
+            .write_stripes(group, Flow::for_account(authorizer.account()), source)
             .await?;
 
         // 7. Commit the stripe rows and the manifest, with the precondition, in one Raft entry. The
@@ -120,7 +120,7 @@ impl Gateway {
         let mut etag_hasher = shared
             .etag_factory
             .new_hasher(source.size(), EtagOptions::for_source(source));
-        let mut in_flight = FuturesUnordered::new();
+        let mut writes_in_flight = FuturesUnordered::new();
         let mut written_stripes = WrittenStripes::default();
         let mut planner = StripePlanner::new(
             source.size(),
@@ -130,12 +130,12 @@ impl Gateway {
         for stripe_number in 0.. {
             // Wait for the first bytes before allocating, so that idle uploads hold no buffer.
             drive_writes_during(
-                &mut in_flight,
+                &mut writes_in_flight,
                 &mut written_stripes,
                 trace::with_span("receive", source.ready()),
             )
             .await??;
-            planner.shrink_to(source.size());
+            planner.update_source_size(source.size());
             let Some(geometry) = planner.next_stripe(&shared.memory) else {
                 break;
             };
@@ -143,9 +143,14 @@ impl Gateway {
             //    unused id, which needs no cleanup other than ending the gateway's lease.
             let ticket = lease.allocate_stripe(group);
             let stripe_id = ticket.id();
-            let buffers =
-                acquire_stripe_memory(shared, flow, geometry, &mut in_flight, &mut written_stripes)
-                    .await?;
+            let buffers = acquire_stripe_memory(
+                shared,
+                flow,
+                geometry,
+                &mut writes_in_flight,
+                &mut written_stripes,
+            )
+            .await?;
             failpoints::trigger(failpoints::LEASED);
 
             // 2. Fill the stripe from the source, directly or through the cipher, while earlier
@@ -165,7 +170,7 @@ impl Gateway {
                                 shared,
                                 stripe_memory,
                                 source,
-                                data_key.sealer(stripe_id, 0),
+                                data_key.extent_encryptor(stripe_id, 0),
                                 &mut etag_hasher,
                             )
                             .await
@@ -175,7 +180,8 @@ impl Gateway {
             let fill_future =
                 trace::with_span("receive", shared.counters.receive.measure(fill_future));
             let builder =
-                drive_writes_during(&mut in_flight, &mut written_stripes, fill_future).await??;
+                drive_writes_during(&mut writes_in_flight, &mut written_stripes, fill_future)
+                    .await??;
             failpoints::trigger(failpoints::RECEIVED);
 
             // 3. Encode in place, with all checksums in the same pass. A crash leaves the same
@@ -185,9 +191,9 @@ impl Gateway {
                 .encode
                 .measure(builder.encode_yielding(stripe_id, &*shared.codec));
             let encoded_stripe =
-                drive_writes_during(&mut in_flight, &mut written_stripes, encode_future)
+                drive_writes_during(&mut writes_in_flight, &mut written_stripes, encode_future)
                     .await?
-                    .map_err(internal_error)?;
+                    .map_err(log_internal_error)?;
             // For an encrypted object, step 2 already hashed the plaintext for the ETag.
             let hash_submitter = if data_key.is_none() {
                 etag_hasher.add_stripe(&encoded_stripe)
@@ -205,10 +211,10 @@ impl Gateway {
             // 6. Shards whose disk is absent, failed or late go to substitute disks. The stripe row
             //    records each shard's first durable copy. A crash leaves 0 to 14 shards (or copies
             //    of shards), durable or not, as garbage.
-            while in_flight.len() >= STRIPES_IN_FLIGHT_MAX {
-                written_stripes.push(in_flight.next().await)?;
+            while writes_in_flight.len() >= STRIPES_IN_FLIGHT_MAX {
+                written_stripes.push(writes_in_flight.next().await)?;
             }
-            in_flight.push(write_stripe(
+            writes_in_flight.push(write_stripe(
                 shared,
                 stripe_number,
                 ticket,
@@ -218,14 +224,14 @@ impl Gateway {
         }
         // Step 6 for the last stripes. A crash leaves up to 14 durable shards per stripe as
         // garbage.
-        while !in_flight.is_empty() {
-            written_stripes.push(in_flight.next().await)?;
+        while !writes_in_flight.is_empty() {
+            written_stripes.push(writes_in_flight.next().await)?;
         }
-        drop(in_flight);
+        drop(writes_in_flight);
 
         // Verify the client's length, checksums and signature before anything becomes visible. A
         // crash leaves the same garbage as step 6.
-        let digests = etag_hasher.finish().await.map_err(internal_error)?;
+        let digests = etag_hasher.finish().await.map_err(log_internal_error)?;
         let summary = source.finish(digests).await?;
         failpoints::trigger(failpoints::VERIFIED);
         Ok((summary, written_stripes.into_durable(data_key.is_some())))
@@ -235,12 +241,12 @@ impl Gateway {
         &self,
         authorizer: &dyn Authorize,
         authorization: Authorization,
-        destination: &Destination,
+        destination: &WriteDestination,
         summary: BodySummary,
         durable_data: DurableData,
     ) -> Result<PutResult, WriteError> {
         let DurableData {
-            tickets,
+            stripe_tickets: tickets,
             rows,
             extents,
             transports,
@@ -252,7 +258,7 @@ impl Gateway {
         // attempt.
         let has_versions = AtomicBool::new(false);
         let make_command = |bucket: &AuthorizedBucket, command_id: CommandId| {
-            has_versions.store(bucket.has_versions(), Ordering::Relaxed);
+            has_versions.store(bucket.is_versioned(), Ordering::Relaxed);
             build_commit_command(
                 destination,
                 bucket,
@@ -263,7 +269,7 @@ impl Gateway {
             )
         };
         let commit_result = self
-            .commit_stripes(
+            .commit_with_stripes(
                 authorizer,
                 authorization,
                 destination.key(),
@@ -274,7 +280,7 @@ impl Gateway {
             .await;
         let (version_command_id, result) = commit_result.map_err(to_write_error)?;
         let version_id = match result {
-            IndexDone::Version(id) if has_versions.into_inner() => Some(id),
+            IndexSuccess::Version(id) if has_versions.into_inner() => Some(id),
             _ => None,
         };
         failpoints::trigger(failpoints::COMMITTED);
@@ -290,10 +296,10 @@ impl Gateway {
 }
 
 /// Validates the request before any data is read.
-fn validate_request(destination: &Destination, size: u64) -> Result<(), WriteError> {
+fn validate_request(destination: &WriteDestination, size: u64) -> Result<(), WriteError> {
     match destination {
         _ if size > PUT_BYTES_MAX => Err(WriteError::TooLarge),
-        Destination::Part { number, .. } if !(1..=PARTS_MAX).contains(number) => {
+        WriteDestination::Part { number, .. } if !(1..=PARTS_MAX).contains(number) => {
             Err(WriteError::NoSuchUpload)
         }
         _ => Ok(()),
@@ -307,7 +313,7 @@ async fn acquire_stripe_memory<F>(
     shared: &Shared,
     flow: Flow,
     geometry: StripeGeometry,
-    in_flight: &mut FuturesUnordered<F>,
+    writes_in_flight: &mut FuturesUnordered<F>,
     written_stripes: &mut WrittenStripes,
 ) -> Result<Vec<Buffer>, WriteError>
 where
@@ -316,14 +322,16 @@ where
     let lengths = buffer_sizes(geometry);
     loop {
         return match shared.memory.try_take(&lengths) {
-            None if in_flight.is_empty() => {
-                shared.memory.take_for(flow, &lengths).await.map_err(|_| {
+            None if writes_in_flight.is_empty() => shared
+                .memory
+                .take_for_user(flow, &lengths)
+                .await
+                .map_err(|_| {
                     increment(&shared.counters.memory_timeouts);
                     WriteError::Overloaded
-                })
-            }
+                }),
             None => {
-                written_stripes.push(in_flight.next().await)?;
+                written_stripes.push(writes_in_flight.next().await)?;
                 continue;
             }
             Some(buffers) => Ok(buffers),
@@ -431,7 +439,7 @@ impl WrittenStripes {
                 bytes,
             });
             durable_data.rows.push(stripe_row);
-            durable_data.tickets.push(ticket);
+            durable_data.stripe_tickets.push(ticket);
         }
         durable_data
     }
@@ -440,7 +448,7 @@ impl WrittenStripes {
 /// An object's data in durable stripes, not yet committed.
 #[derive(Default)]
 pub(crate) struct DurableData {
-    pub(crate) tickets: Vec<StripeTicket>,
+    pub(crate) stripe_tickets: Vec<StripeTicket>,
     pub(crate) rows: Vec<StripeRow>,
     /// The object's ranges in the stripes, in object order.
     pub(crate) extents: Vec<Extent>,
@@ -453,7 +461,7 @@ pub(crate) struct DurableData {
 impl DurableData {
     /// Appends the data that follows in the object.
     pub(crate) fn append(&mut self, next_data: Self) {
-        self.tickets.extend(next_data.tickets);
+        self.stripe_tickets.extend(next_data.stripe_tickets);
         self.rows.extend(next_data.rows);
         self.extents.extend(next_data.extents);
         self.transports.extend(next_data.transports);
@@ -463,7 +471,7 @@ impl DurableData {
 
 /// Builds the command that commits the stripes as this object or part.
 fn build_commit_command(
-    destination: &Destination,
+    destination: &WriteDestination,
     bucket: &AuthorizedBucket,
     command_id: CommandId,
     summary: &BodySummary,
@@ -473,13 +481,13 @@ fn build_commit_command(
     let size = extents.iter().map(|extent| u64::from(extent.bytes)).sum();
     let BodySummary { etag, checksums } = summary.clone();
     match destination.clone() {
-        Destination::Object {
+        WriteDestination::Object {
             key,
             headers,
             precondition,
         } => {
             let body = Body::Extents(extents);
-            let (headers, attributes) = split(headers);
+            let (headers, attributes) = split_attributes(headers);
             let manifest = Manifest {
                 version: command_id,
                 size,
@@ -490,10 +498,12 @@ fn build_commit_command(
                 body,
             };
             if let Some(identity) = VersionIdentity::from_headers(&manifest.headers) {
-                return identity.to_command(bucket, key, manifest, attributes, stripes);
+                return identity.build_insert_command(bucket, key, manifest, attributes, stripes);
             }
-            let (new_version, bucket_id) =
-                (bucket.new_version(&key, attributes, modified_ms), bucket.id);
+            let (new_version, bucket_id) = (
+                bucket.new_version_params(&key, attributes, modified_ms),
+                bucket.id,
+            );
             match new_version {
                 None => IndexCommand::PutObject {
                     bucket: bucket_id,
@@ -512,7 +522,7 @@ fn build_commit_command(
                 },
             }
         }
-        Destination::Part {
+        WriteDestination::Part {
             key,
             upload,
             number,
@@ -575,7 +585,7 @@ impl From<QueryError> for WriteError {
     }
 }
 
-fn internal_error(error: impl std::error::Error) -> WriteError {
+fn log_internal_error(error: impl std::error::Error) -> WriteError {
     tracing::error!(%error, "failed to encode or hash a stripe");
     WriteError::Unavailable(error.to_string())
 }

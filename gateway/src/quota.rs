@@ -15,7 +15,9 @@ use tenfour_metadata_client::api::cluster::Quota;
 use tenfour_metadata_client::api::index::Usage;
 use tenfour_metadata_client::api::{Config, IndexQuery, IndexResponse};
 use tenfour_metadata_client::{MetadataError, QuotaCheck};
-use tenfour_ops::transfer::{AccessError, Authorize, AuthorizedBucket, Destination, WriteError};
+use tenfour_ops::transfer::{
+    AccessError, Authorize, AuthorizedBucket, WriteDestination, WriteError,
+};
 use tenfour_types::{
     BucketId, BucketName, MetaGroupId, ObjectKey, Scaled as _, UploadId, VersionRef, Versioning,
 };
@@ -37,8 +39,9 @@ fn has_storage_quota(config: &Config, bucket_name: Option<&BucketName>) -> bool 
             let has_bucket_quota = config
                 .settings
                 .get(&bucket.id)
-                .is_some_and(|settings| limits_storage(Quota::from_settings(settings)));
-            has_bucket_quota || limits_storage(owner_quota_from_config(config, &bucket.owner))
+                .is_some_and(|settings| has_byte_or_object_limit(Quota::from_settings(settings)));
+            has_bucket_quota
+                || has_byte_or_object_limit(owner_quota_from_config(config, &bucket.owner))
         })
 }
 
@@ -46,18 +49,18 @@ fn owner_quota_from_config(config: &Config, owner: &str) -> Quota {
     let document = config
         .identities
         .documents
-        .get(&Quota::user_document(owner));
+        .get(&Quota::user_document_name(owner));
     document.map(|text| Quota::parse(text)).unwrap_or_default()
 }
 
-fn limits_storage(quota: Quota) -> bool {
+fn has_byte_or_object_limit(quota: Quota) -> bool {
     quota.bytes.is_some() || quota.objects.is_some()
 }
 
 /// The write being checked.
 struct PendingWrite<'a> {
     authorizer: &'a dyn Authorize,
-    destination: &'a Destination,
+    destination: &'a WriteDestination,
     bucket: &'a AuthorizedBucket,
     /// The usage that must fit within the quota. For a part, it includes one object, although that
     /// object is added only when the upload is completed.
@@ -70,7 +73,7 @@ impl Gateway {
     pub(crate) async fn check_quotas(
         &self,
         authorizer: &dyn Authorize,
-        destination: &Destination,
+        destination: &WriteDestination,
         size: u64,
     ) -> Result<(), WriteError> {
         let cached_version = self.metadata().config().version;
@@ -98,7 +101,7 @@ impl Gateway {
     async fn check_quotas_in_cached_config(
         &self,
         authorizer: &dyn Authorize,
-        destination: &Destination,
+        destination: &WriteDestination,
         size: u64,
     ) -> Result<(), WriteError> {
         // Fast path: most buckets have no quota, so skip the cost of authorizing.
@@ -133,13 +136,13 @@ impl Gateway {
         scope: QuotaScope,
         quota: Quota,
     ) -> Result<(), WriteError> {
-        if !limits_storage(quota) {
+        if !has_byte_or_object_limit(quota) {
             return Ok(());
         }
         let called_at = Instant::now();
-        let sample_slot = self.shared.usage_cache.entry(scope.clone());
+        let sample_lock = self.shared.usage_cache.entry(scope.clone());
         let measured_usage = {
-            let mut cached_sample = sample_slot.lock().await;
+            let mut cached_sample = sample_lock.lock().await;
             let has_space = |sample: &UsageSample| {
                 fits(
                     quota,
@@ -187,10 +190,10 @@ impl Gateway {
         if fits(quota, measured_usage, pending_write.required_usage) {
             return Ok(());
         }
-        let extra_usage = pending_write
+        let net_added_usage = pending_write
             .required_usage
             .saturating_sub(self.replaced_usage(pending_write).await?);
-        if fits(quota, measured_usage, extra_usage) {
+        if fits(quota, measured_usage, net_added_usage) {
             return Ok(());
         }
         Err(quota_exceeded_error(
@@ -198,7 +201,7 @@ impl Gateway {
             &scope,
             quota,
             measured_usage,
-            extra_usage,
+            net_added_usage,
         )
         .into())
     }
@@ -246,8 +249,8 @@ impl Gateway {
     /// Returns the usage that the write frees by replacing an existing object or part.
     async fn replaced_usage(&self, pending_write: &PendingWrite<'_>) -> Result<Usage, QueryError> {
         let (key, part) = match pending_write.destination {
-            Destination::Object { key, .. } => (key, None),
-            Destination::Part {
+            WriteDestination::Object { key, .. } => (key, None),
+            WriteDestination::Part {
                 key,
                 upload,
                 number: part_number,
@@ -277,7 +280,7 @@ impl Gateway {
         authorizer: &dyn Authorize,
         key: &ObjectKey,
     ) -> Result<Usage, QueryError> {
-        let response = self.index_query(authorizer, |bucket| {
+        let response = self.query_group(authorizer, |bucket| {
             let (bucket, version, key) = (bucket.id, Some(VersionRef::Null), key.clone());
             let group = self.metadata().group_of(bucket, &key);
             (
@@ -304,7 +307,7 @@ impl Gateway {
         upload_id: UploadId,
         part_number: u32,
     ) -> Result<u64, QueryError> {
-        let response = self.index_query(authorizer, |bucket| {
+        let response = self.query_group(authorizer, |bucket| {
             let (bucket, key) = (bucket.id, key.clone());
             let group = self.metadata().group_of(bucket, &key);
             (
@@ -342,8 +345,8 @@ impl Gateway {
         );
         // Hold the bucket's sample lock, so that one request rebalances at a time. Its rebalancing
         // may also free enough quota for the waiting requests.
-        let sample_slot = self.shared.usage_cache.entry(scope.clone());
-        let _guard = sample_slot.lock().await;
+        let sample_lock = self.shared.usage_cache.entry(scope.clone());
+        let _guard = sample_lock.lock().await;
         match self
             .metadata()
             .allocate_quota(bucket.id, quota, Some((group, extra_usage)))
@@ -365,8 +368,8 @@ impl PendingWrite<'_> {
     /// Returns the usage that the write adds.
     fn added_usage(&self) -> Usage {
         match self.destination {
-            Destination::Object { .. } => self.required_usage,
-            Destination::Part { .. } => Usage::parts(self.required_usage.bytes),
+            WriteDestination::Object { .. } => self.required_usage,
+            WriteDestination::Part { .. } => Usage::parts(self.required_usage.bytes),
         }
     }
 }
@@ -420,7 +423,7 @@ mod tests {
     use tenfour_metadata_client::api::{Bucket, BucketState};
 
     #[test]
-    fn only_bucket_and_owner_quotas_apply() {
+    fn storage_quota_comes_only_from_bucket_or_its_owner() {
         let mut config = Config::default();
         for (id, name, owner) in [
             (1, "photos", "ann"),
@@ -444,7 +447,7 @@ mod tests {
         let has_quota = |config: &Config, name: &str| {
             has_storage_quota(config, Some(&BucketName::new(name).unwrap()))
         };
-        let documents = [(Quota::BUCKET_DOCUMENT.to_owned(), "bytes=5".to_owned())]
+        let documents = [(Quota::BUCKET_DOCUMENT_NAME.to_owned(), "bytes=5".to_owned())]
             .into_iter()
             .collect();
         config.settings.insert(
@@ -457,7 +460,7 @@ mod tests {
         assert!(has_quota(&config, "photos") && !has_quota(&config, "films"));
         let user_quotas = [("ann", "buckets=5"), ("bob", "objects=5")];
         let documents = user_quotas
-            .map(|(key, text)| (Quota::user_document(key), text.to_owned()))
+            .map(|(key, text)| (Quota::user_document_name(key), text.to_owned()))
             .into_iter()
             .collect();
         config.identities = Arc::new(Identities {

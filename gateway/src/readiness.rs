@@ -118,7 +118,7 @@ fn check_readable(map: &ClusterMap, health: &HealthView) -> Result<(), NotReady>
     if map.groups.is_empty() {
         return Err(NotReady::NoPlacementGroups);
     }
-    let is_slot_reachable = |slot: &&Slot| {
+    let is_shard_reachable = |slot: &&Slot| {
         let mut disks = std::iter::once(&slot.disk).chain(&slot.sources);
         disks.any(|disk| {
             map.node_of(*disk)
@@ -128,7 +128,7 @@ fn check_readable(map: &ClusterMap, health: &HealthView) -> Result<(), NotReady>
     let shape = map.shape();
     if map.groups.iter().any(|placement_group| {
         let slots = shape.shards().map(|index| placement_group.slot(index));
-        slots.filter(is_slot_reachable).count() >= shape.data_shards()
+        slots.filter(is_shard_reachable).count() >= shape.data_shards()
     }) {
         return Ok(());
     }

@@ -20,7 +20,7 @@ use tenfour_ops::encryption::EncryptionSettings;
 use tenfour_outbound::events::EventTargets;
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::ClusterKey;
-use tenfour_remote::import::Imports;
+use tenfour_remote::import::SharedImportState;
 use tenfour_types::{ClusterId, Epoch, LeaseId, Scaled};
 
 /// Losing a second lease within this time suggests that another gateway has the same name.
@@ -57,11 +57,11 @@ pub(crate) struct Shared {
     pub(crate) replaced_read_timeout: Duration,
     /// Limits the concurrent commits that pin or unpin an object version for an open object handle.
     pub(crate) pin_commit_permits: tokio::sync::Semaphore,
-    pub(crate) lifecycle_day: Duration,
+    pub(crate) lifecycle_day_length: Duration,
     pub(crate) encryption: EncryptionSettings,
     pub(crate) direct_reads: DirectReadSettings,
     pub(crate) usage_cache: UsageCache,
-    pub(crate) imports: Arc<Imports>,
+    pub(crate) imports: Arc<SharedImportState>,
 }
 
 /// State for replacing a lease that the cluster has ended.
@@ -79,13 +79,13 @@ impl Shared {
     pub(crate) fn lease(self: &Arc<Self>) -> Arc<Lease> {
         let lease = self.lease.load_full();
         if lease.is_ended() {
-            self.renew_lease(lease.id());
+            self.replace_ended_lease(lease.id());
         }
         lease
     }
 
     /// Acquires a new lease in the background, unless `ended_lease` is already being replaced.
-    pub(crate) fn renew_lease(self: &Arc<Self>, ended_lease: LeaseId) {
+    pub(crate) fn replace_ended_lease(self: &Arc<Self>, ended_lease: LeaseId) {
         if self.lease_renewal.is_running.swap(true, Ordering::AcqRel) {
             return;
         }

@@ -14,7 +14,7 @@ use tenfour_erasure::geometry::StripeGeometry;
 use tenfour_erasure::{BlockSums, CodecError, crc64, crc64_combine, crc64_of_blocks};
 use tenfour_rdma::{Buffer, Frozen};
 use tenfour_types::limits::{CRC_BLOCK_BYTES, TOTAL_SHARDS};
-use tenfour_types::record::{ShardHeader, header_bytes};
+use tenfour_types::record::{ShardHeader, payload_offset_bytes};
 use tenfour_types::{Digest, DiskId, Epoch, Shape, ShardIndex, StripeId};
 
 /// Each shard starts this many bytes further into its buffer than the previous shard. If all 14
@@ -30,17 +30,17 @@ const STAGGER_MIN_SHARD_BYTES: usize = 32 << 10;
 const COPY_CHUNK_BYTES: usize = 1 << 10;
 
 /// Returns the offset of a shard's record (header, block table and payload) in its buffer.
-fn record_start(geometry: StripeGeometry, shard: usize) -> usize {
+fn record_start(geometry: StripeGeometry, buffer_position: usize) -> usize {
     if geometry.shard_bytes < STAGGER_MIN_SHARD_BYTES {
         0
     } else {
-        shard * STAGGER_BYTES
+        buffer_position * STAGGER_BYTES
     }
 }
 
 /// Returns the buffer size for each shard of a stripe.
 pub(crate) fn buffer_sizes(geometry: StripeGeometry) -> Vec<usize> {
-    let record_bytes = header_bytes(geometry.shard_bytes) + geometry.shard_bytes;
+    let record_bytes = payload_offset_bytes(geometry.shard_bytes) + geometry.shard_bytes;
     (0..geometry.shape.total_shards())
         .map(|shard| record_start(geometry, shard) + record_bytes)
         .collect()
@@ -162,7 +162,7 @@ impl StripeBuilder {
     /// shards.
     pub(crate) fn truncate(mut self) -> Option<Self> {
         let geometry = StripeGeometry::with_shape(self.filled_bytes, self.geometry.shape)?;
-        let mut bytes = Vec::with_capacity(self.filled_bytes);
+        let mut received_data = Vec::with_capacity(self.filled_bytes);
         for (shard, buffer) in self
             .shards
             .iter_mut()
@@ -170,15 +170,15 @@ impl StripeBuilder {
             .take(self.geometry.shape.data_shards())
         {
             let payload = payload_mut(self.geometry, shard, buffer);
-            let filled_bytes = payload.len().min(self.filled_bytes - bytes.len());
-            bytes.extend_from_slice(payload.get(..filled_bytes)?);
+            let filled_in_payload = payload.len().min(self.filled_bytes - received_data.len());
+            received_data.extend_from_slice(payload.get(..filled_in_payload)?);
         }
         let mut truncated_stripe = Self {
             geometry,
             filled_bytes: 0,
             ..self
         };
-        truncated_stripe.append(&bytes);
+        truncated_stripe.append(&received_data);
         Some(truncated_stripe)
     }
 
@@ -189,13 +189,13 @@ impl StripeBuilder {
 
 /// Returns the range of object data in a shard's buffer.
 fn object_range(geometry: StripeGeometry, shard_index: usize) -> Range<usize> {
-    let start = record_start(geometry, shard_index) + header_bytes(geometry.shard_bytes);
+    let start = record_start(geometry, shard_index) + payload_offset_bytes(geometry.shard_bytes);
     start..start + geometry.shard_data(shard_index).len()
 }
 
 /// Returns the payload (data or parity, including padding) within a shard's buffer.
 fn payload_mut(geometry: StripeGeometry, shard_index: usize, buffer: &mut Buffer) -> &mut [u8] {
-    let start = record_start(geometry, shard_index) + header_bytes(geometry.shard_bytes);
+    let start = record_start(geometry, shard_index) + payload_offset_bytes(geometry.shard_bytes);
     buffer
         .get_mut(start..start + geometry.shard_bytes)
         .unwrap_or_default()
@@ -210,7 +210,7 @@ impl EncodedStripe {
         self.geometry.shape
     }
 
-    fn object_slices(&self) -> impl Iterator<Item = &[u8]> {
+    fn object_data_slices(&self) -> impl Iterator<Item = &[u8]> {
         self.shards
             .iter()
             .enumerate()
@@ -233,9 +233,9 @@ impl EncodedStripe {
     /// Extends a running CRC-64/NVME over this stripe's object data, using the block checksums. The
     /// data itself is read only for blocks that contain padding.
     pub(crate) fn object_crc64(&self, initial_crc: u64) -> u64 {
-        self.object_slices().zip(self.block_checksums.iter()).fold(
-            initial_crc,
-            |running_crc, (bytes, block_checksums)| {
+        self.object_data_slices()
+            .zip(self.block_checksums.iter())
+            .fold(initial_crc, |running_crc, (bytes, block_checksums)| {
                 let is_padded = bytes.len() < self.geometry.shard_bytes;
                 let checksummed_len = if is_padded {
                     bytes.len() - bytes.len() % CRC_BLOCK_BYTES
@@ -250,8 +250,7 @@ impl EncodedStripe {
                     .unwrap_or_else(|| crc64(checksummed_bytes));
                 let shard_crc = crc64_combine(blocks_crc, crc64(rest), rest.len() as u64);
                 crc64_combine(running_crc, shard_crc, bytes.len() as u64)
-            },
-        )
+            })
     }
 
     /// Writes the shard headers for these disks and this map epoch.
@@ -267,7 +266,7 @@ impl EncodedStripe {
             id,
             digests,
         } = self;
-        let header_bytes = header_bytes(geometry.shard_bytes);
+        let header_bytes = payload_offset_bytes(geometry.shard_bytes);
         let mut records = [const { None }; TOTAL_SHARDS];
         for (position, (index, mut buffer)) in geometry.shape.shards().zip(shards).enumerate() {
             let start = record_start(geometry, position);
@@ -307,7 +306,7 @@ impl AddressedStripe {
 
     /// Returns the size of each shard's record.
     pub(crate) fn record_bytes(&self) -> usize {
-        header_bytes(self.geometry.shard_bytes) + self.geometry.shard_bytes
+        payload_offset_bytes(self.geometry.shard_bytes) + self.geometry.shard_bytes
     }
 
     /// Returns a shard's record: header, block table and payload.
@@ -317,17 +316,17 @@ impl AddressedStripe {
 
     /// Returns shared handles to the object data, in order.
     pub(crate) fn object_chunks(&self) -> impl Iterator<Item = Frozen> {
-        let header_bytes = header_bytes(self.geometry.shard_bytes);
+        let header_bytes = payload_offset_bytes(self.geometry.shard_bytes);
         self.records
             .iter()
             .enumerate()
             .take(self.geometry.shape.data_shards())
             .filter_map(move |(shard_index, record)| {
-                let bytes = self.geometry.shard_data(shard_index).len();
+                let data_len = self.geometry.shard_data(shard_index).len();
                 record
                     .as_ref()
-                    .filter(|_| bytes > 0)?
-                    .slice(header_bytes..header_bytes + bytes)
+                    .filter(|_| data_len > 0)?
+                    .slice(header_bytes..header_bytes + data_len)
             })
     }
 
@@ -343,7 +342,7 @@ impl AddressedStripe {
         let record = self.record(index)?;
         buffer.get_mut(..record.len())?.copy_from_slice(&record);
         let header = shard_header(self.id, self.geometry, &self.digests, epoch, index, disk);
-        let buffer = buffer.get_mut(..header_bytes(self.geometry.shard_bytes))?;
+        let buffer = buffer.get_mut(..payload_offset_bytes(self.geometry.shard_bytes))?;
         header
             .write(self.block_checksums.get(index.get())?, crc64, buffer)
             .then_some(record.len())
@@ -405,19 +404,23 @@ mod tests {
         let mut next_offset = 0usize;
         while !builder.is_full() {
             let space = builder.unfilled();
-            let bytes = space.len().min(1777);
-            for byte in &mut space[..bytes] {
+            let chunk_len = space.len().min(1777);
+            for byte in &mut space[..chunk_len] {
                 *byte = next_offset as u8;
                 next_offset += 1;
             }
-            builder.advance(bytes);
+            builder.advance(chunk_len);
         }
         assert!(builder.unfilled().is_empty());
         assert_eq!(next_offset, data_bytes);
         let encoded_stripe = builder
             .encode(STRIPE_ID, &*tenfour_erasure::best())
             .unwrap();
-        let object_data: Vec<u8> = encoded_stripe.object_slices().flatten().copied().collect();
+        let object_data: Vec<u8> = encoded_stripe
+            .object_data_slices()
+            .flatten()
+            .copied()
+            .collect();
         assert!(
             object_data
                 .iter()
@@ -438,16 +441,16 @@ mod tests {
     fn records_are_valid_and_data_shards_hold_the_object() {
         for data_bytes in [1, 3904, 3905, 39_040, 400_000, 10 << 20] {
             let stripe = sample_stripe(data_bytes);
-            let chunk_bytes: Vec<u8> = stripe
+            let joined_chunks: Vec<u8> = stripe
                 .object_chunks()
                 .flat_map(|chunk| chunk.to_vec())
                 .collect();
             assert!(
-                chunk_bytes
+                joined_chunks
                     .iter()
                     .enumerate()
                     .all(|(offset, byte)| *byte == offset as u8)
-                    && chunk_bytes.len() == data_bytes
+                    && joined_chunks.len() == data_bytes
             );
             let mut object = Vec::new();
             for index in ShardIndex::all() {
@@ -457,8 +460,8 @@ mod tests {
                     (header.index, header.disk, header.stripe),
                     (index, DiskId(index.get() as u32), STRIPE_ID)
                 );
-                let block_checksums = header.read_table(&record).unwrap();
-                let payload = &record[header_bytes(header.payload_bytes as usize)..];
+                let block_checksums = header.read_block_crcs(&record).unwrap();
+                let payload = &record[payload_offset_bytes(header.payload_bytes as usize)..];
                 assert_eq!(payload.len(), header.payload_bytes as usize);
                 tenfour_erasure::verify_blocks(payload, 0, &block_checksums).unwrap();
                 if index.is_data() {
@@ -541,7 +544,7 @@ mod tests {
     }
 
     #[test]
-    fn copy_differs_only_in_disk_and_epoch() {
+    fn copied_record_differs_only_in_disk_and_epoch() {
         let stripe = sample_stripe(50_000);
         let index = ShardIndex::new(11).unwrap();
         let mut buffer = vec![0xee; 1 << 20];

@@ -30,13 +30,13 @@ pub(crate) struct UsageSample {
 
 /// The cached sample of one scope. Locked while usage is measured, or while the quota is
 /// redistributed among the metadata groups.
-type UsageSlot = tokio::sync::Mutex<Option<UsageSample>>;
+type UsageEntry = tokio::sync::Mutex<Option<UsageSample>>;
 
 #[derive(Default)]
-pub(crate) struct UsageCache(Mutex<BTreeMap<QuotaScope, Arc<UsageSlot>>>);
+pub(crate) struct UsageCache(Mutex<BTreeMap<QuotaScope, Arc<UsageEntry>>>);
 
 impl UsageCache {
-    pub(crate) fn entry(&self, scope: QuotaScope) -> Arc<UsageSlot> {
+    pub(crate) fn entry(&self, scope: QuotaScope) -> Arc<UsageEntry> {
         let mut entries = self.0.lock();
         if entries.len() >= CACHED_SCOPES_MAX && !entries.contains_key(&scope) {
             entries.retain(|_, slot| Arc::strong_count(slot) > 1);

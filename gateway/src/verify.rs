@@ -24,7 +24,7 @@ impl Gateway {
         let mut shards_by_node: BTreeMap<NodeId, Vec<(usize, ShardRef)>> = BTreeMap::new();
         for (row_position, row) in stripe_rows.iter().enumerate() {
             for index in row.shards() {
-                for disk in map.holders(row, index) {
+                for disk in map.shard_locations(row, index) {
                     let shard = ShardRef {
                         stripe: row.id,
                         index,

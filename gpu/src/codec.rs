@@ -112,12 +112,9 @@ impl<D: Device> DeviceCodec<D> {
         };
         let device_outputs = || job.slot.outputs().chunks_exact(job.shard_bytes);
         let mut checksums = checksums.into_iter().flatten();
-        let is_correct =
-            device_outputs()
-                .zip(expected_lines)
-                .all(|(shard, expected_output_lines)| {
-                    fold_shard(shard, checksums.next()) == *expected_output_lines
-                });
+        let is_correct = device_outputs()
+            .zip(expected_lines)
+            .all(|(shard, expected_line)| fold_shard(shard, checksums.next()) == *expected_line);
         if is_correct {
             for (output, device_output) in outputs.zip(device_outputs()) {
                 output.copy_from_slice(device_output);
@@ -213,10 +210,10 @@ impl<D: Device> Codec for DeviceCodec<D> {
         let mut data_checksums = data_checksums.into_iter().flatten();
         let folded_data = data.map(|shard| fold_shard(shard, data_checksums.next()));
         let mut expected_output_lines = [[0; SHARD_ALIGN_BYTES]; PARITY_SHARDS];
-        let mut expected_lines = expected_output_lines.each_mut().map(|line| &mut line[..]);
+        let mut expected_line_slices = expected_output_lines.each_mut().map(|line| &mut line[..]);
         self.cpu.encode(
             &folded_data.each_ref().map(|line| &line[..]),
-            &mut expected_lines,
+            &mut expected_line_slices,
             None,
         )?;
         let outputs = parity.iter_mut().map(|shard| &mut **shard);
@@ -251,14 +248,14 @@ impl<D: Device> Codec for DeviceCodec<D> {
         }
         let mut expected_output_lines = vec![[0; SHARD_ALIGN_BYTES]; rebuild_buffers.len()];
         let buffers = rebuild_buffers.iter().zip(&mut expected_output_lines);
-        let mut buffers: Vec<(usize, &mut [u8])> = buffers
+        let mut line_rebuild_buffers: Vec<(usize, &mut [u8])> = buffers
             .map(|((index, _), line)| (*index, &mut line[..]))
             .collect();
         self.cpu.reconstruct(
             &folded_sources
                 .each_ref()
                 .map(|line| line.as_ref().map(|line| &line[..])),
-            &mut buffers,
+            &mut line_rebuild_buffers,
         )?;
         let outputs = rebuild_buffers.iter_mut().map(|(_, buffer)| &mut **buffer);
         if self.wait_and_verify(&submitted_job, outputs, &expected_output_lines, None) {

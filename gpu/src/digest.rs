@@ -20,9 +20,12 @@ pub(crate) fn subtree_count(bytes: usize) -> usize {
     bytes.saturating_sub(1) / SUBTREE_BYTES
 }
 
-/// Computes the digest. `chaining_values` covers all subtrees except the last, whose data is
+/// Computes the digest. `hash_subtrees` covers all subtrees except the last, whose data is
 /// `last_subtree`.
-pub(crate) fn digest(mut chaining_values: Vec<ChainingValue>, last_subtree: &[u8]) -> [u8; 32] {
+pub(crate) fn finish_digest(
+    mut chaining_values: Vec<ChainingValue>,
+    last_subtree: &[u8],
+) -> [u8; 32] {
     if chaining_values.is_empty() {
         return *blake3::hash(last_subtree).as_bytes();
     }
@@ -88,7 +91,7 @@ mod tests {
                 .map(subtree_chaining_value)
                 .collect();
             assert_eq!(
-                digest(chaining_values, last_subtree),
+                finish_digest(chaining_values, last_subtree),
                 *blake3::hash(bytes).as_bytes(),
                 "{length} bytes"
             );

@@ -35,7 +35,7 @@ const POLL_INTERVAL: Duration = Duration::from_micros(20);
 /// A device and the thread that drives it.
 pub(crate) struct Engine<D: Device> {
     shared: Arc<Shared<D::Slot>>,
-    name: String,
+    device_name: String,
     registrations: Registrations,
 }
 
@@ -43,7 +43,7 @@ struct Shared<S> {
     state: Mutex<QueueState<S>>,
     state_changed: Condvar,
     batch_timeout: Duration,
-    batch_count: AtomicU64,
+    launched_batch_count: AtomicU64,
 }
 
 struct QueueState<S> {
@@ -78,7 +78,7 @@ impl<D: Device> Engine<D> {
             }),
             state_changed: Condvar::new(),
             batch_timeout: batch_timeout.scaled(),
-            batch_count: AtomicU64::new(0),
+            launched_batch_count: AtomicU64::new(0),
         });
         let (open_tx, open_rx) = sync_channel(1);
         let thread_shared = shared.clone();
@@ -110,13 +110,13 @@ impl<D: Device> Engine<D> {
             .unwrap_or(Err(DeviceError::Hung(open_timeout)))?;
         Ok(Self {
             shared,
-            name,
+            device_name: name,
             registrations,
         })
     }
 
     pub(crate) fn name(&self) -> &str {
-        &self.name
+        &self.device_name
     }
 
     pub(crate) fn registrations(&self) -> &Registrations {
@@ -125,7 +125,7 @@ impl<D: Device> Engine<D> {
 
     /// Returns the number of batches launched so far.
     pub(crate) fn batch_count(&self) -> u64 {
-        self.shared.batch_count.load(Ordering::Relaxed)
+        self.shared.launched_batch_count.load(Ordering::Relaxed)
     }
 
     pub(crate) fn has_free_slot(&self) -> bool {
@@ -215,7 +215,7 @@ impl<D: Device> fmt::Debug for Engine<D> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter
             .debug_struct("Engine")
-            .field("name", &self.name)
+            .field("name", &self.device_name)
             .field("failure", &self.failure())
             .finish()
     }
@@ -373,7 +373,9 @@ impl<D: Device> EngineThread<D> {
         });
         self.device.launch(lane, &mut batch.jobs)?;
         batch.started_at = Instant::now();
-        self.shared.batch_count.fetch_add(1, Ordering::Relaxed);
+        self.shared
+            .launched_batch_count
+            .fetch_add(1, Ordering::Relaxed);
         Ok(true)
     }
 }

@@ -215,7 +215,7 @@ impl Gpu {
         let mut pinned_stripes = self.allocate_pinned(1)?;
         costs
             .0
-            .extend(self.measure_costs(pinned_stripes.memory(0))?.0);
+            .extend(self.measure_costs(pinned_stripes.buffer_mut(0))?.0);
         self.selector.set_costs(costs.clone());
         Ok(costs)
     }
@@ -323,18 +323,18 @@ impl Gpu {
         let copy_gb_per_s =
             2.0 * copy_bytes as f64 * copy_count as f64 / 1e9 / elapsed.as_secs_f64();
         let stripe_count = (BENCH_BYTES / TOTAL_SHARDS / shard_bytes.max(1)).max(1);
-        let presence_after_losing_first =
+        let present_without_first_shards =
             |count: usize| std::array::from_fn(|shard| shard >= count);
         let operations = [
             ("encode", Some(Work::encode()), TOTAL_SHARDS),
             (
                 "reconstruct1",
-                Work::rebuild(presence_after_losing_first(1), &[0]),
+                Work::rebuild(present_without_first_shards(1), &[0]),
                 DATA_SHARDS + 1,
             ),
             (
                 "reconstruct4",
-                Work::rebuild(presence_after_losing_first(4), &[0, 1, 2, 3]),
+                Work::rebuild(present_without_first_shards(4), &[0, 1, 2, 3]),
                 TOTAL_SHARDS,
             ),
         ];
@@ -391,16 +391,16 @@ fn repeat_launches(
     duration: Duration,
     launch: impl Fn(&mut DeviceMemory) -> Result<(), DeviceError>,
 ) -> Result<(u64, Duration), DeviceError> {
-    const BATCH_SIZE: u64 = 16;
+    const LAUNCHES_PER_WAIT: u64 = 16;
     launch(memory)?;
     memory.finish()?;
     let (started_at, mut launch_count) = (Instant::now(), 0);
     while started_at.elapsed() < duration {
-        for _ in 0..BATCH_SIZE {
+        for _ in 0..LAUNCHES_PER_WAIT {
             launch(memory)?;
         }
         memory.finish()?;
-        launch_count += BATCH_SIZE;
+        launch_count += LAUNCHES_PER_WAIT;
     }
     Ok((launch_count, started_at.elapsed()))
 }
@@ -419,7 +419,7 @@ struct PinnedStripes<'a> {
 }
 
 impl PinnedStripes<'_> {
-    fn memory(&mut self, index: usize) -> &mut [u8] {
+    fn buffer_mut(&mut self, index: usize) -> &mut [u8] {
         self.stripes
             .get_mut(index)
             .map(|memory| &mut **memory)

@@ -17,7 +17,7 @@ use parking_lot::RwLock;
 pub(crate) struct Registrations(Arc<RwLock<Vec<RegisteredRange>>>);
 
 struct RegisteredRange {
-    start: usize,
+    start_address: usize,
     bytes: usize,
     _owner: Box<dyn Any + Send + Sync>,
 }
@@ -33,7 +33,7 @@ impl Registrations {
     /// registered with the driver until then.
     pub(crate) fn add(&self, start: usize, bytes: usize, owner: impl Any + Send + Sync) {
         self.0.write().push(RegisteredRange {
-            start,
+            start_address: start,
             bytes,
             _owner: Box::new(owner),
         });
@@ -41,7 +41,7 @@ impl Registrations {
 
     /// Removes the range that begins at `start`.
     pub(crate) fn remove(&self, start: usize) {
-        self.0.write().retain(|range| range.start != start);
+        self.0.write().retain(|range| range.start_address != start);
     }
 
     pub(crate) fn clear(&self) {
@@ -54,7 +54,7 @@ impl Registrations {
         let address = slice.as_ptr().addr();
         let contains_slice = |range: &RegisteredRange| {
             address
-                .checked_sub(range.start)
+                .checked_sub(range.start_address)
                 .is_some_and(|offset| offset <= range.bytes && range.bytes - offset >= slice.len())
         };
         self.0
@@ -70,7 +70,11 @@ impl fmt::Debug for Registrations {
         let ranges = self.0.read();
         formatter
             .debug_list()
-            .entries(ranges.iter().map(|range| (range.start, range.bytes)))
+            .entries(
+                ranges
+                    .iter()
+                    .map(|range| (range.start_address, range.bytes)),
+            )
             .finish()
     }
 }

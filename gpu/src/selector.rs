@@ -125,10 +125,10 @@ impl Costs {
 impl fmt::Display for Costs {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let memory_kinds = [(true, "registered"), (false, "other")];
-        let load_states = [(false, "an idle"), (true, "a busy")];
+        let load_descriptions = [(false, "an idle"), (true, "a busy")];
         for (index, ((is_registered, memory_kind), (is_loaded, load_description))) in memory_kinds
             .into_iter()
-            .flat_map(|memory_kind| load_states.map(|load| (memory_kind, load)))
+            .flat_map(|memory_kind| load_descriptions.map(|load| (memory_kind, load)))
             .enumerate()
         {
             let separator = if index == 0 { "" } else { ", " };
@@ -150,7 +150,7 @@ impl fmt::Display for Costs {
 
 #[derive(Debug)]
 pub(crate) struct CodecSelector<D: Device> {
-    codec: DeviceCodec<D>,
+    gpu_codec: DeviceCodec<D>,
     policy: OffloadPolicy,
     costs: RwLock<Costs>,
     /// Number of calls currently running on the CPU.
@@ -167,7 +167,7 @@ impl<D: Device> CodecSelector<D> {
         counters: Arc<Counters>,
     ) -> Self {
         Self {
-            codec: device_codec,
+            gpu_codec: device_codec,
             policy,
             costs: RwLock::default(),
             active_cpu_calls: AtomicUsize::new(0),
@@ -177,7 +177,7 @@ impl<D: Device> CodecSelector<D> {
     }
 
     pub(crate) fn codec(&self) -> &DeviceCodec<D> {
-        &self.codec
+        &self.gpu_codec
     }
 
     /// Replaces the costs used for selection.
@@ -197,13 +197,13 @@ impl<D: Device> CodecSelector<D> {
                 // Count the current call too, which is not yet in `active_cpu_calls`.
                 let is_cpu_saturated =
                     self.active_cpu_calls.load(Ordering::Relaxed) + 1 >= self.processor_count;
-                let is_registered = self.codec.is_registered(sample_shard);
+                let is_registered = self.gpu_codec.is_registered(sample_shard);
                 self.costs.read().prefers_device(
                     operation,
                     sample_shard.len(),
                     is_registered,
                     is_cpu_saturated,
-                ) && self.codec.engine().has_free_slot()
+                ) && self.gpu_codec.engine().has_free_slot()
             }
         }
     }
@@ -212,7 +212,7 @@ impl<D: Device> CodecSelector<D> {
     fn run_on_cpu<T>(&self, work: impl FnOnce(&dyn Codec) -> T) -> T {
         self.counters.cpu_stripes.fetch_add(1, Ordering::Relaxed);
         self.active_cpu_calls.fetch_add(1, Ordering::Relaxed);
-        let result = work(&**self.codec.cpu());
+        let result = work(&**self.gpu_codec.cpu());
         self.active_cpu_calls.fetch_sub(1, Ordering::Relaxed);
         result
     }
@@ -230,7 +230,7 @@ impl<D: Device> Codec for CodecSelector<D> {
     /// because the selector compares each call's shard length with costs that were measured for
     /// whole stripes.
     fn takes_whole_stripes(&self) -> bool {
-        self.is_device_useful() && self.codec.takes_whole_stripes()
+        self.is_device_useful() && self.gpu_codec.takes_whole_stripes()
     }
 
     fn encode(
@@ -240,7 +240,7 @@ impl<D: Device> Codec for CodecSelector<D> {
         checksums: Option<&mut [BlockSums; TOTAL_SHARDS]>,
     ) -> Result<(), CodecError> {
         if self.should_offload(Operation::Encode, data[0]) {
-            self.codec.encode(data, parity, checksums)
+            self.gpu_codec.encode(data, parity, checksums)
         } else {
             self.run_on_cpu(|cpu_codec| cpu_codec.encode(data, parity, checksums))
         }
@@ -258,7 +258,7 @@ impl<D: Device> Codec for CodecSelector<D> {
             .copied()
             .unwrap_or_default();
         if self.should_offload(Operation::Rebuild, sample_shard) {
-            self.codec.reconstruct(present_shards, rebuild_buffers)
+            self.gpu_codec.reconstruct(present_shards, rebuild_buffers)
         } else {
             self.run_on_cpu(|cpu_codec| cpu_codec.reconstruct(present_shards, rebuild_buffers))
         }
@@ -275,7 +275,7 @@ impl<D: Device> Codec for CodecSelector<D> {
             .next()
             .map_or(&[][..], |source| source.bytes);
         if self.should_offload(Operation::Rebuild, sample_shard) {
-            self.codec
+            self.gpu_codec
                 .reconstruct_verified(present_shards, shards_to_rebuild)
         } else {
             self.run_on_cpu(|cpu_codec| {
@@ -299,7 +299,7 @@ impl<D: Device> Codec for CodecSelector<D> {
 mod tests {
     use super::*;
 
-    fn cost(
+    fn registered_encode_cost(
         shard_bytes: usize,
         cpu_micros: u64,
         device_micros: u64,
@@ -319,9 +319,9 @@ mod tests {
     #[test]
     fn selects_by_size_load_and_memory_kind() {
         let costs = Costs(vec![
-            cost(4096, 4, 60, 10),
-            cost(1 << 20, 600, 300, 200),
-            cost(65536, 40, 80, 15),
+            registered_encode_cost(4096, 4, 60, 10),
+            registered_encode_cost(1 << 20, 600, 300, 200),
+            registered_encode_cost(65536, 40, 80, 15),
         ]);
         let prefers_device =
             |bytes, is_loaded| costs.prefers_device(Operation::Encode, bytes, true, is_loaded);
@@ -354,7 +354,7 @@ mod tests {
         assert!(!Costs::default().prefers_device(Operation::Encode, 1 << 20, true, true));
         assert!(
             costs.ever_prefers_device()
-                && !Costs(vec![cost(4096, 4, 60, 10)]).ever_prefers_device()
+                && !Costs(vec![registered_encode_cost(4096, 4, 60, 10)]).ever_prefers_device()
         );
     }
 }

@@ -157,7 +157,7 @@ impl Work {
 #[repr(C)]
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Stripe {
-    shards: [u64; TOTAL_SHARDS],
+    shard_addresses: [u64; TOTAL_SHARDS],
     vector_count: u64,
 }
 
@@ -169,7 +169,7 @@ impl Stripe {
             shards[*shard] = base_address + (position * shard_bytes) as u64;
         }
         Self {
-            shards,
+            shard_addresses: shards,
             vector_count: (shard_bytes / VECTOR_BYTES) as u64,
         }
     }
@@ -178,7 +178,7 @@ impl Stripe {
     pub(crate) fn in_index_order(base_address: u64, shard_bytes: usize) -> Self {
         let shards = std::array::from_fn(|shard| base_address + (shard * shard_bytes) as u64);
         Self {
-            shards,
+            shard_addresses: shards,
             vector_count: (shard_bytes / VECTOR_BYTES) as u64,
         }
     }
@@ -198,10 +198,12 @@ pub(crate) struct Batch([Stripe; STRIPES_MAX]);
 impl Batch {
     /// Returns the in-memory representation.
     pub(crate) fn bytes(&self) -> Vec<u8> {
-        let words = self
-            .0
-            .iter()
-            .flat_map(|stripe| stripe.shards.into_iter().chain([stripe.vector_count]));
+        let words = self.0.iter().flat_map(|stripe| {
+            stripe
+                .shard_addresses
+                .into_iter()
+                .chain([stripe.vector_count])
+        });
         words.flat_map(u64::to_le_bytes).collect()
     }
 }
@@ -256,7 +258,7 @@ mod tests {
     fn grid_width_follows_longest_stripe() {
         let work = Work::encode();
         let stripes: Vec<Stripe> = (1..=30)
-            .map(|number| Stripe::for_work(4096, number * 64 * 100, &work))
+            .map(|stripe_number| Stripe::for_work(4096, stripe_number * 64 * 100, &work))
             .collect();
         let launches: Vec<Launch> = split_into_launches(&stripes).collect();
         assert_eq!(launches.len(), 2);
@@ -265,6 +267,6 @@ mod tests {
             (launches[0].block_count, launches[1].block_count),
             ((24 * 400_u32).div_ceil(256), 30 * 400 / 256 + 1)
         );
-        assert_eq!(stripes[0].shards[13], 4096 + 13 * 6400);
+        assert_eq!(stripes[0].shard_addresses[13], 4096 + 13 * 6400);
     }
 }

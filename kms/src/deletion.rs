@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// therefore first marks the key as pending deletion, without a deletion time, which makes cluster
 /// time advance. It sets the deletion time only after cluster time has advanced. If the call is
 /// interrupted before that, the key stays disabled but is not deleted.
-pub async fn delete_after(
+pub async fn schedule_deletion(
     store: &dyn KeyringStore,
     key_id: &str,
     waiting_period: Duration,
@@ -33,18 +33,18 @@ async fn schedule_deletion_with_timeout(
     store: &dyn KeyringStore,
     key_id: &str,
     waiting_period: Duration,
-    timeout: Duration,
+    cluster_time_timeout: Duration,
 ) -> Result<(), KeyError> {
     let initial_time_s = store.cluster_time_s().await?;
     update_keyring(store, |keyring| {
-        Ok(keyring.put_changes(
+        Ok(keyring.changes_to_store_key(
             &keyring
                 .find(key_id)?
                 .scheduled_for_deletion(DELETION_TIME_UNSET)?,
         ))
     })
     .await?;
-    let now_s = wait_for_time_advance(store, initial_time_s, timeout).await?;
+    let now_s = wait_for_time_advance(store, initial_time_s, cluster_time_timeout).await?;
     let delete_at_s = now_s
         .saturating_add(waiting_period.as_secs())
         .min(DELETION_TIME_UNSET - 1);
@@ -66,7 +66,7 @@ fn set_deletion_time(
             "the deletion of the key {key_id} was not scheduled, because the key was changed concurrently"
         )));
     }
-    Ok(keyring.put_changes(&key.scheduled_for_deletion(delete_at_s)?))
+    Ok(keyring.changes_to_store_key(&key.scheduled_for_deletion(delete_at_s)?))
 }
 
 async fn wait_for_time_advance(
@@ -92,7 +92,7 @@ async fn wait_for_time_advance(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::MemoryStore;
+    use crate::store::MemoryKeyringStore;
     use async_trait::async_trait;
     use parking_lot::Mutex;
     use std::sync::Arc;
@@ -100,7 +100,7 @@ mod tests {
 
     /// A store whose `cluster_time_s` returns the given times in order, and then repeats the last
     /// time.
-    struct MockClockStore(MemoryStore, Mutex<Vec<Option<u64>>>);
+    struct MockClockStore(MemoryKeyringStore, Mutex<Vec<Option<u64>>>);
 
     #[async_trait]
     impl KeyringStore for MockClockStore {
@@ -147,7 +147,7 @@ mod tests {
             ),
             (vec![Some(1000)], None, Duration::ZERO),
         ] {
-            let store = MockClockStore(MemoryStore::default(), Mutex::new(cluster_times));
+            let store = MockClockStore(MemoryKeyringStore::default(), Mutex::new(cluster_times));
             let key_document = (
                 "key/a".to_owned(),
                 Some("{\"id\":\"a\",\"state\":\"enabled\"}".to_owned()),

@@ -93,7 +93,7 @@ impl Keyring {
     /// version, and cached.
     pub fn from_config(config: &Config) -> Arc<Self> {
         config
-            .memo
+            .version_cache
             .get_or_init(|| Self::from_documents(&config.identities.documents))
     }
 
@@ -256,7 +256,7 @@ impl Keyring {
     }
 
     /// Returns the document changes that store an updated key.
-    pub fn put_changes(&self, key: &KeyringKey) -> DocumentChanges {
+    pub fn changes_to_store_key(&self, key: &KeyringKey) -> DocumentChanges {
         vec![key.to_document()]
     }
 
@@ -343,7 +343,7 @@ impl KeyringKey {
     }
 
     /// Checks that `master_keys` can unseal all versions of the key.
-    pub fn check_unsealable(&self, master_keys: &MasterKeys) -> Result<(), KeyError> {
+    pub fn check_can_unseal(&self, master_keys: &MasterKeys) -> Result<(), KeyError> {
         self.versions
             .iter()
             .try_for_each(|version| version.unseal(&self.id, master_keys).map(drop))
@@ -432,11 +432,11 @@ impl KeyVersion {
     }
 }
 
-fn missing_master_key_error(master_keys: &MasterKeys, master_name: &str) -> KeyError {
+fn missing_master_key_error(master_keys: &MasterKeys, master_key_name: &str) -> KeyError {
     if master_keys.is_empty() {
         KeyError::NoMasterKey
     } else {
-        KeyError::WrongMasterKey(master_name.to_owned())
+        KeyError::WrongMasterKey(master_key_name.to_owned())
     }
 }
 

@@ -23,7 +23,7 @@ use service::{ServiceConfig, ServiceConfigError, ServiceKey, Services};
 use std::fmt;
 use std::sync::Arc;
 use std::time::SystemTime;
-use store::{KeyringStore, MemoryStore};
+use store::{KeyringStore, MemoryKeyringStore};
 use tenfour_access::ACCOUNT;
 use tenfour_encryption::{DataKey, WrappingKey};
 use tenfour_metadata_client::Metadata;
@@ -107,7 +107,7 @@ pub enum KeyError {
     Disabled(String),
     /// The key service does not allow the gateway to use the key.
     #[error("the key service denied access to the key: {0}")]
-    Denied(String),
+    DeniedByService(String),
     /// The metadata service or the key service is unreachable, or returned an invalid response.
     #[error("the key is temporarily unavailable: {0}")]
     Unavailable(String),
@@ -147,7 +147,7 @@ impl Default for KeyManager {
             master_keys,
             services: Services::default(),
             region,
-            store: Arc::<MemoryStore>::default(),
+            store: Arc::<MemoryKeyringStore>::default(),
         }
     }
 }
@@ -198,7 +198,7 @@ impl KeyManager {
 
     /// Returns whether the keyring key that wraps an object's data key is disabled or pending
     /// deletion. Returns false if the key is missing, or is not a keyring key.
-    pub fn is_key_unusable(&self, config: &Config, encryption: &Encryption) -> bool {
+    pub fn is_key_disabled(&self, config: &Config, encryption: &Encryption) -> bool {
         matches!(
             self.check_key_usable_cached(config, encryption),
             Err(KeyError::Disabled(_))
@@ -323,8 +323,8 @@ impl KeyManager {
                     .map_err(|_| KeyError::Damaged)
             }
             (&SERVICE_WRAPPED_TAG, wrapped_key) => {
-                let listed_key = self.services.find(key_id, key_id_from_name(key_id));
-                let service_key = listed_key
+                let explicitly_listed_key = self.services.find(key_id, key_id_from_name(key_id));
+                let service_key = explicitly_listed_key
                     .or_else(|| {
                         self.services
                             .find_wildcard(key_id, key_id_from_name(key_id))

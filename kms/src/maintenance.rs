@@ -104,17 +104,17 @@ impl KeyManager {
     /// Removes the overdue keys, and returns whether there were any. Deletion is irreversible, so
     /// the deadline is compared with cluster time, not with the local clock, which may be wrong.
     async fn try_remove_overdue_keys(&self) -> Result<bool, KeyError> {
-        let removals_due_at = |now_s| {
+        let removals_due_by = |now_s| {
             Keyring::from_config(&self.store.cached_config()).changes_to_remove_overdue_keys(now_s)
         };
         // Skip the query for cluster time if no deletion is scheduled.
-        if removals_due_at(u64::MAX).is_empty() {
+        if removals_due_by(u64::MAX).is_empty() {
             return Ok(false);
         }
         let Some(now_s) = self.store.cluster_time_s().await? else {
             return Ok(false);
         };
-        if removals_due_at(now_s).is_empty() {
+        if removals_due_by(now_s).is_empty() {
             return Ok(false);
         }
         store::update_keyring(&*self.store, |keyring| {

@@ -91,11 +91,11 @@ impl KeyringStore for Metadata {
     async fn commit_changes(
         &self,
         revision: u64,
-        documents: DocumentChanges,
+        document_changes: DocumentChanges,
     ) -> Result<bool, KeyError> {
         let change = IdentityChange {
-            revision,
-            documents,
+            expected_revision: revision,
+            documents: document_changes,
             ..IdentityChange::default()
         };
         match self
@@ -112,10 +112,10 @@ impl KeyringStore for Metadata {
 
 /// An in-memory [`KeyringStore`]. The keyring is lost when the store is dropped.
 #[derive(Default)]
-pub struct MemoryStore(Mutex<Arc<Config>>);
+pub struct MemoryKeyringStore(Mutex<Arc<Config>>);
 
 #[async_trait]
-impl KeyringStore for MemoryStore {
+impl KeyringStore for MemoryKeyringStore {
     fn cached_config(&self) -> Arc<Config> {
         self.0.lock().clone()
     }

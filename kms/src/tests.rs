@@ -11,8 +11,8 @@ const NEW_MASTER_KEY: &str = "02020202020202020202020202020202020202020202020202
 
 /// Creates one key manager for each string in `master_key_texts`. A string lists that manager's
 /// master keys, and may be empty. The managers share one keyring.
-fn key_managers<const N: usize>(master_key_texts: [&str; N]) -> [KeyManager; N] {
-    let store = Arc::<MemoryStore>::default();
+fn managers_sharing_keyring<const N: usize>(master_key_texts: [&str; N]) -> [KeyManager; N] {
+    let store = Arc::<MemoryKeyringStore>::default();
     let new_manager = |master_key_text: &str| {
         let master_keys = if master_key_text.is_empty() {
             MasterKeys::default()
@@ -37,28 +37,31 @@ fn kms_request(key_id: Option<&str>, context: Option<&str>) -> EncryptionRequest
 }
 
 impl KeyManager {
-    async fn generate(
+    async fn generate_with_default_config(
         &self,
         request: &EncryptionRequest,
     ) -> Result<(DataKey, Encryption), KeyError> {
         self.generate_data_key(&Config::default(), request).await
     }
 
-    async fn unwrap_key(&self, encryption: &Encryption) -> Result<[u8; 32], KeyError> {
+    async fn unwrap_with_default_config(
+        &self,
+        encryption: &Encryption,
+    ) -> Result<[u8; 32], KeyError> {
         Ok(*self
             .unwrap_data_key(&Config::default(), encryption, None)
             .await?
             .bytes())
     }
 
-    async fn keyring(&self) -> Arc<Keyring> {
+    async fn latest_keyring(&self) -> Arc<Keyring> {
         Keyring::from_config(&self.store.latest_config().await.unwrap())
     }
 
     async fn set_key_state(&self, key_id: &str, state: KeyState, delete_at_s: Option<u64>) {
         let set_state = |keyring: &Keyring| {
             let key = keyring.find(key_id)?.clone();
-            Ok(keyring.put_changes(&keyring::KeyringKey {
+            Ok(keyring.changes_to_store_key(&keyring::KeyringKey {
                 state,
                 delete_at_s,
                 ..key
@@ -75,30 +78,33 @@ async fn first_encryption_creates_default_key_shared_by_all_gateways() {
         second_gateway,
         keyless_gateway,
         wrong_key_gateway,
-    ] = key_managers([OLD_MASTER_KEY, OLD_MASTER_KEY, "", NEW_MASTER_KEY]);
+    ] = managers_sharing_keyring([OLD_MASTER_KEY, OLD_MASTER_KEY, "", NEW_MASTER_KEY]);
     assert_eq!(
         keyless_gateway
-            .generate(&EncryptionRequest::S3)
+            .generate_with_default_config(&EncryptionRequest::S3)
             .await
             .unwrap_err(),
         KeyError::NoMasterKey
     );
     let (key, encryption) = first_gateway
-        .generate(&EncryptionRequest::S3)
+        .generate_with_default_config(&EncryptionRequest::S3)
         .await
         .unwrap();
     assert_eq!(
-        second_gateway.unwrap_key(&encryption).await.unwrap(),
+        second_gateway
+            .unwrap_with_default_config(&encryption)
+            .await
+            .unwrap(),
         *key.bytes()
     );
     let (second_key, _) = second_gateway
-        .generate(&EncryptionRequest::S3)
+        .generate_with_default_config(&EncryptionRequest::S3)
         .await
         .unwrap();
     assert_ne!(second_key.bytes(), key.bytes());
     assert_eq!(
         second_gateway
-            .keyring()
+            .latest_keyring()
             .await
             .find(DEFAULT_KEY_ID)
             .unwrap()
@@ -107,7 +113,9 @@ async fn first_encryption_creates_default_key_shared_by_all_gateways() {
         1
     );
     assert_eq!(
-        keyless_gateway.unwrap_key(&encryption).await,
+        keyless_gateway
+            .unwrap_with_default_config(&encryption)
+            .await,
         Err(KeyError::NoMasterKey)
     );
     let master_key_name = first_gateway
@@ -118,12 +126,14 @@ async fn first_encryption_creates_default_key_shared_by_all_gateways() {
         .name()
         .to_owned();
     assert_eq!(
-        wrong_key_gateway.unwrap_key(&encryption).await,
+        wrong_key_gateway
+            .unwrap_with_default_config(&encryption)
+            .await,
         Err(KeyError::WrongMasterKey(master_key_name.clone()))
     );
     assert_eq!(
         wrong_key_gateway
-            .generate(&EncryptionRequest::S3)
+            .generate_with_default_config(&EncryptionRequest::S3)
             .await
             .unwrap_err(),
         KeyError::WrongMasterKey(master_key_name)
@@ -132,9 +142,9 @@ async fn first_encryption_creates_default_key_shared_by_all_gateways() {
 
 #[tokio::test]
 async fn keys_are_named_by_id_or_arn_and_bound_to_their_context() {
-    let [key_manager] = key_managers([OLD_MASTER_KEY]);
+    let [key_manager] = managers_sharing_keyring([OLD_MASTER_KEY]);
     let error = key_manager
-        .generate(&kms_request(Some("orders"), None))
+        .generate_with_default_config(&kms_request(Some("orders"), None))
         .await
         .unwrap_err();
     assert_eq!(error, KeyError::NoSuchKey("orders".to_owned()));
@@ -145,7 +155,7 @@ async fn keys_are_named_by_id_or_arn_and_bound_to_their_context() {
     .unwrap();
     let arn = "arn:aws:kms:us-east-1:000000000000:key/orders";
     let (key, encryption) = key_manager
-        .generate(&kms_request(Some(arn), Some("{\"a\":\"b\"}")))
+        .generate_with_default_config(&kms_request(Some(arn), Some("{\"a\":\"b\"}")))
         .await
         .unwrap();
     assert_eq!(
@@ -153,7 +163,10 @@ async fn keys_are_named_by_id_or_arn_and_bound_to_their_context() {
         ("orders", EncryptionKind::Kms)
     );
     assert_eq!(
-        key_manager.unwrap_key(&encryption).await.unwrap(),
+        key_manager
+            .unwrap_with_default_config(&encryption)
+            .await
+            .unwrap(),
         *key.bytes()
     );
     for altered_encryption in [
@@ -167,13 +180,15 @@ async fn keys_are_named_by_id_or_arn_and_bound_to_their_context() {
         },
     ] {
         assert_eq!(
-            key_manager.unwrap_key(&altered_encryption).await,
+            key_manager
+                .unwrap_with_default_config(&altered_encryption)
+                .await,
             Err(KeyError::Damaged)
         );
     }
     assert_eq!(
         key_manager
-            .generate(&kms_request(None, None))
+            .generate_with_default_config(&kms_request(None, None))
             .await
             .unwrap()
             .1
@@ -184,29 +199,41 @@ async fn keys_are_named_by_id_or_arn_and_bound_to_their_context() {
 
 #[tokio::test]
 async fn old_data_keys_unwrap_after_rotation() {
-    let [key_manager] = key_managers([OLD_MASTER_KEY]);
-    let (key, old_encryption) = key_manager.generate(&EncryptionRequest::S3).await.unwrap();
+    let [key_manager] = managers_sharing_keyring([OLD_MASTER_KEY]);
+    let (key, old_encryption) = key_manager
+        .generate_with_default_config(&EncryptionRequest::S3)
+        .await
+        .unwrap();
     update_keyring(&*key_manager.store, |keyring| {
         keyring.rotate(&key_manager.master_keys, DEFAULT_KEY_ID, 2)
     })
     .await
     .unwrap();
-    let (_, new_encryption) = key_manager.generate(&EncryptionRequest::S3).await.unwrap();
+    let (_, new_encryption) = key_manager
+        .generate_with_default_config(&EncryptionRequest::S3)
+        .await
+        .unwrap();
     assert_ne!(
         old_encryption.data_key[1..5],
         new_encryption.data_key[1..5],
         "new data keys should be wrapped with the newest key version"
     );
     assert_eq!(
-        key_manager.unwrap_key(&old_encryption).await.unwrap(),
+        key_manager
+            .unwrap_with_default_config(&old_encryption)
+            .await
+            .unwrap(),
         *key.bytes()
     );
 }
 
 #[tokio::test]
 async fn keys_that_are_disabled_pending_deletion_or_deleted_are_rejected() {
-    let [key_manager] = key_managers([OLD_MASTER_KEY]);
-    let (key, encryption) = key_manager.generate(&EncryptionRequest::S3).await.unwrap();
+    let [key_manager] = managers_sharing_keyring([OLD_MASTER_KEY]);
+    let (key, encryption) = key_manager
+        .generate_with_default_config(&EncryptionRequest::S3)
+        .await
+        .unwrap();
     let disabled_error = KeyError::Disabled(DEFAULT_KEY_ID.to_owned());
     for (state, delete_at_s) in [
         (KeyState::Disabled, None),
@@ -217,12 +244,12 @@ async fn keys_that_are_disabled_pending_deletion_or_deleted_are_rejected() {
             .await;
         key_manager.remove_overdue_keys().await;
         assert_eq!(
-            key_manager.unwrap_key(&encryption).await,
+            key_manager.unwrap_with_default_config(&encryption).await,
             Err(disabled_error.clone())
         );
         assert_eq!(
             key_manager
-                .generate(&EncryptionRequest::S3)
+                .generate_with_default_config(&EncryptionRequest::S3)
                 .await
                 .unwrap_err(),
             disabled_error
@@ -238,7 +265,10 @@ async fn keys_that_are_disabled_pending_deletion_or_deleted_are_rejected() {
         .set_key_state(DEFAULT_KEY_ID, KeyState::Enabled, None)
         .await;
     assert_eq!(
-        key_manager.unwrap_key(&encryption).await.unwrap(),
+        key_manager
+            .unwrap_with_default_config(&encryption)
+            .await
+            .unwrap(),
         *key.bytes()
     );
     key_manager
@@ -247,7 +277,7 @@ async fn keys_that_are_disabled_pending_deletion_or_deleted_are_rejected() {
     key_manager.remove_overdue_keys().await;
     let no_such_key_error = KeyError::NoSuchKey(DEFAULT_KEY_ID.to_owned());
     assert_eq!(
-        key_manager.unwrap_key(&encryption).await,
+        key_manager.unwrap_with_default_config(&encryption).await,
         Err(no_such_key_error.clone())
     );
     assert_eq!(
@@ -256,9 +286,12 @@ async fn keys_that_are_disabled_pending_deletion_or_deleted_are_rejected() {
             .await,
         Err(no_such_key_error.clone())
     );
-    key_manager.generate(&EncryptionRequest::S3).await.unwrap();
+    key_manager
+        .generate_with_default_config(&EncryptionRequest::S3)
+        .await
+        .unwrap();
     assert_eq!(
-        key_manager.unwrap_key(&encryption).await,
+        key_manager.unwrap_with_default_config(&encryption).await,
         Err(no_such_key_error),
         "a recreated key must not unwrap old data keys"
     );
@@ -297,8 +330,11 @@ impl KeyringStore for StaleStore {
 
 #[tokio::test]
 async fn key_deletion_uses_only_cluster_time() {
-    let [key_manager] = key_managers([OLD_MASTER_KEY]);
-    key_manager.generate(&EncryptionRequest::S3).await.unwrap();
+    let [key_manager] = managers_sharing_keyring([OLD_MASTER_KEY]);
+    key_manager
+        .generate_with_default_config(&EncryptionRequest::S3)
+        .await
+        .unwrap();
     key_manager
         .set_key_state(DEFAULT_KEY_ID, KeyState::PendingDeletion, Some(1000))
         .await;
@@ -317,7 +353,11 @@ async fn key_deletion_uses_only_cluster_time() {
         .remove_overdue_keys()
         .await;
         assert_eq!(
-            key_manager.keyring().await.find(DEFAULT_KEY_ID).is_ok(),
+            key_manager
+                .latest_keyring()
+                .await
+                .find(DEFAULT_KEY_ID)
+                .is_ok(),
             should_key_remain,
             "{cluster_time_s:?}"
         );
@@ -326,15 +366,21 @@ async fn key_deletion_uses_only_cluster_time() {
 
 #[tokio::test]
 async fn key_material_newer_than_cache_is_fetched() {
-    let [key_manager] = key_managers([OLD_MASTER_KEY]);
-    key_manager.generate(&EncryptionRequest::S3).await.unwrap();
+    let [key_manager] = managers_sharing_keyring([OLD_MASTER_KEY]);
+    key_manager
+        .generate_with_default_config(&EncryptionRequest::S3)
+        .await
+        .unwrap();
     let stale_config = key_manager.store.cached_config();
     update_keyring(&*key_manager.store, |keyring| {
         keyring.rotate(&key_manager.master_keys, DEFAULT_KEY_ID, 2)
     })
     .await
     .unwrap();
-    let (key, encryption) = key_manager.generate(&EncryptionRequest::S3).await.unwrap();
+    let (key, encryption) = key_manager
+        .generate_with_default_config(&EncryptionRequest::S3)
+        .await
+        .unwrap();
     let store = Arc::new(StaleStore {
         inner: key_manager.store.clone(),
         stale_config,
@@ -346,7 +392,10 @@ async fn key_material_newer_than_cache_is_fetched() {
         ..KeyManager::default()
     };
     assert_eq!(
-        stale_manager.unwrap_key(&encryption).await.unwrap(),
+        stale_manager
+            .unwrap_with_default_config(&encryption)
+            .await
+            .unwrap(),
         *key.bytes()
     );
 
@@ -378,8 +427,11 @@ async fn key_material_newer_than_cache_is_fetched() {
 async fn master_key_can_be_rotated_with_rolling_restart() {
     let both_master_keys = format!("{OLD_MASTER_KEY}\n{NEW_MASTER_KEY}");
     let [old_gateway, dual_key_gateway, new_gateway] =
-        key_managers([OLD_MASTER_KEY, &both_master_keys, NEW_MASTER_KEY]);
-    let (_, first_encryption) = old_gateway.generate(&EncryptionRequest::S3).await.unwrap();
+        managers_sharing_keyring([OLD_MASTER_KEY, &both_master_keys, NEW_MASTER_KEY]);
+    let (_, first_encryption) = old_gateway
+        .generate_with_default_config(&EncryptionRequest::S3)
+        .await
+        .unwrap();
     // A gateway that has both master keys still seals (encrypts) new key material with the old
     // master key, because all gateways have that one.
     update_keyring(&*dual_key_gateway.store, |keyring| {
@@ -388,7 +440,7 @@ async fn master_key_can_be_rotated_with_rolling_restart() {
     .await
     .unwrap();
     let (_, second_encryption) = old_gateway
-        .generate(&kms_request(Some("b"), None))
+        .generate_with_default_config(&kms_request(Some("b"), None))
         .await
         .unwrap();
     let new_master_key = dual_key_gateway.master_keys.iter().next_back().unwrap();
@@ -398,17 +450,23 @@ async fn master_key_can_be_rotated_with_rolling_restart() {
         .unwrap();
     for encryption in [&first_encryption, &second_encryption] {
         assert_eq!(
-            new_gateway.unwrap_key(encryption).await.unwrap(),
-            dual_key_gateway.unwrap_key(encryption).await.unwrap()
+            new_gateway
+                .unwrap_with_default_config(encryption)
+                .await
+                .unwrap(),
+            dual_key_gateway
+                .unwrap_with_default_config(encryption)
+                .await
+                .unwrap()
         );
         assert!(matches!(
-            old_gateway.unwrap_key(encryption).await,
+            old_gateway.unwrap_with_default_config(encryption).await,
             Err(KeyError::WrongMasterKey(_))
         ));
     }
     assert!(
         dual_key_gateway
-            .keyring()
+            .latest_keyring()
             .await
             .reseal(&dual_key_gateway.master_keys, new_master_key)
             .unwrap()
@@ -417,7 +475,7 @@ async fn master_key_can_be_rotated_with_rolling_restart() {
     );
     assert!(
         old_gateway
-            .keyring()
+            .latest_keyring()
             .await
             .reseal(
                 &old_gateway.master_keys,
@@ -432,7 +490,7 @@ async fn customer_key_needs_no_master_key() {
     let key_manager = KeyManager::default();
     let customer_key = CustomerKey(DataKey::new([5; 32]));
     let (key, encryption) = key_manager
-        .generate(&EncryptionRequest::Customer(customer_key.clone()))
+        .generate_with_default_config(&EncryptionRequest::Customer(customer_key.clone()))
         .await
         .unwrap();
     let unwrap_with = async |customer_key: Option<&CustomerKey>| {
@@ -455,7 +513,7 @@ async fn customer_key_needs_no_master_key() {
 
 #[tokio::test]
 async fn unparsable_key_documents_are_preserved() {
-    let [key_manager] = key_managers([OLD_MASTER_KEY]);
+    let [key_manager] = managers_sharing_keyring([OLD_MASTER_KEY]);
     let newer_format_document = (
         "key/default".to_owned(),
         Some("[\"of a newer version\"]".to_owned()),
@@ -468,20 +526,22 @@ async fn unparsable_key_documents_are_preserved() {
             .unwrap()
     );
     assert!(matches!(
-        key_manager.generate(&EncryptionRequest::S3).await,
+        key_manager
+            .generate_with_default_config(&EncryptionRequest::S3)
+            .await,
         Err(KeyError::Unavailable(_))
     ));
     let master_key = key_manager.master_keys.iter().next().unwrap();
     assert!(
         key_manager
-            .keyring()
+            .latest_keyring()
             .await
             .reseal(&key_manager.master_keys, master_key)
             .is_err()
     );
     assert!(
         key_manager
-            .keyring()
+            .latest_keyring()
             .await
             .create(&key_manager.master_keys, DEFAULT_KEY_ID, "", 1)
             .is_err()

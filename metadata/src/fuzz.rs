@@ -21,7 +21,7 @@ use tenfour_metadata_client::api::{
     cluster::Heartbeat,
     index::{IndexCommand, VersionedIndexResponse},
 };
-use tenfour_metadata_client::backup::{Backup, Chains};
+use tenfour_metadata_client::backup::{Backup, SmallestChains};
 use tenfour_metadata_client::client::ReplicaStatus;
 use tenfour_metadata_client::integrity::journal::intact_prefix_bytes;
 use tenfour_metadata_client::net::frame::take_frame;
@@ -170,7 +170,7 @@ fn check_batch(bytes: &[u8]) -> bool {
 /// Fuzzes the decoder of the durability mark, which records how far the Raft log is durable.
 pub fn marks(bytes: &[u8]) -> bool {
     let check_block = |block: &[u8]| {
-        mark::decode(block).is_some_and(|marks_by_group| {
+        mark::decode_block(block).is_some_and(|marks_by_group| {
             let encoded = postcard::to_stdvec(&marks_by_group).unwrap_or_default();
             assert_eq!(postcard::from_bytes(&encoded).as_ref(), Ok(&marks_by_group));
             true
@@ -269,7 +269,7 @@ pub fn increments(bytes: &[u8]) -> bool {
             };
             assert_eq!(Backup::from_bytes(&backup.to_bytes()).as_ref(), Ok(&backup));
             assert_eq!(
-                Chains::new([&backup])
+                SmallestChains::new([&backup])
                     .chain_to(backup.catalogue.number)
                     .is_ok(),
                 backup.is_full()
@@ -316,10 +316,10 @@ fn count_rows(store: &MemoryStore) -> u64 {
 fn build_snapshot_stream(chunk: &[u8]) -> Vec<u8> {
     let mut hasher = blake3::Hasher::new();
     let mut out = Vec::new();
-    let mut append = |out: &mut Vec<u8>, bytes: &[u8], appends_checksum: bool| {
+    let mut append = |out: &mut Vec<u8>, bytes: &[u8], should_append_checksum: bool| {
         hasher.update(bytes);
         out.extend_from_slice(bytes);
-        if appends_checksum {
+        if should_append_checksum {
             out.extend_from_slice(&hasher.finalize().as_bytes()[..16]);
         }
     };
@@ -367,9 +367,9 @@ mod tests {
         RepairProgress, ScrubProgress, StateMark,
     };
     use tenfour_metadata_client::api::index::{
-        Backlog, DeleteConditions, Event, EventKind, EventNotification, EventPage, IndexDone,
-        IndexRejection, IndexResponse, ListPage, NewVersion, ObjectView, Precondition,
-        VersionEntry, VersionListEntry, VersionPage, VersionsRequest,
+        DeleteConditions, Event, EventBacklog, EventKind, EventNotification, EventPage,
+        IndexRejection, IndexResponse, IndexSuccess, ListPage, NewVersion, ObjectView,
+        Precondition, VersionEntry, VersionListEntry, VersionPage, VersionsRequest,
     };
     use tenfour_metadata_client::api::{ClusterCommand, Config};
     use tenfour_metadata_client::backup::{Catalogue, GroupSnapshot};
@@ -389,7 +389,7 @@ mod tests {
         LogId::new(LeaderId::new(4, 2), index)
     }
 
-    fn membership() -> StoredMembership {
+    fn sample_membership() -> StoredMembership {
         let make_replica = |id: u64| {
             (
                 id,
@@ -518,11 +518,11 @@ mod tests {
             key: key.clone(),
             version: Some(VersionRef::Id(version_id)),
             conditions,
-            marker: delete_marker,
+            marker_params: delete_marker,
             deleted_ms: 300,
             bypass_governance: true,
         };
-        let backlog = Backlog {
+        let backlog = EventBacklog {
             pending: 300,
             dropped: 1,
             delivered_below: 2,
@@ -590,7 +590,7 @@ mod tests {
             etag: None,
             notification,
         };
-        let deleted_reply: IndexReply = Ok(IndexDone::VersionDeleted {
+        let deleted_reply: IndexReply = Ok(IndexSuccess::VersionDeleted {
             id: Some(version_id),
             is_marker: true,
         });
@@ -694,7 +694,7 @@ mod tests {
         };
         let snapshot_meta = crate::raft_types::SnapshotMeta {
             last_log_id: Some(log_id(9)),
-            last_membership: membership(),
+            last_membership: sample_membership(),
             snapshot_id: "9".into(),
         };
         let page = IndexResponse::List(ListPage {
@@ -770,7 +770,7 @@ mod tests {
             },
         )]
         .into();
-        let reply: IndexReply = Ok(IndexDone::Deleted { existed: true });
+        let reply: IndexReply = Ok(IndexSuccess::Deleted { existed: true });
         let rejected_reply: IndexReply = Err(IndexRejection::Malformed("what".into()));
         let seeds = [
             ("envelope", encode_with_selector(0, &envelope())),
@@ -901,10 +901,12 @@ mod tests {
                 "entry",
                 encode_with_selector(
                     18,
-                    &make_entry(EntryPayload::Membership(membership().membership().clone())),
+                    &make_entry(EntryPayload::Membership(
+                        sample_membership().membership().clone(),
+                    )),
                 ),
             ),
-            ("membership", encode_with_selector(18, &membership())),
+            ("membership", encode_with_selector(18, &sample_membership())),
             ("batch", encode_with_selector(19, &batch_with_envelopes(3))),
         ];
         let seeds: Vec<_> = seeds.into_iter().chain(version_message_seeds()).collect();
@@ -913,19 +915,19 @@ mod tests {
 
     #[test]
     fn mark_corpus_passes() {
-        let marks_by_group: BTreeMap<u16, mark::Mark> = [
+        let marks_by_group: BTreeMap<u16, mark::DurabilityMark> = [
             (
                 0,
-                mark::Mark {
+                mark::DurabilityMark {
                     vote: Some(Vote::new(4, 2)),
-                    last: Some(300),
+                    last_durable_index: Some(300),
                 },
             ),
             (
                 7,
-                mark::Mark {
+                mark::DurabilityMark {
                     vote: None,
-                    last: None,
+                    last_durable_index: None,
                 },
             ),
         ]

@@ -61,7 +61,7 @@ pub struct ReplicaLocation {
 pub enum RestoreError {
     /// The destination directory holds data that might still be needed.
     #[error("{} already contains a replica of the metadata service; it was not modified", .0.display())]
-    Occupied(PathBuf),
+    DestinationOccupied(PathBuf),
     /// Reading the backup failed.
     #[error("failed to restore the backup of metadata group {group}: {error}")]
     Backup { group: u16, error: TableError },
@@ -140,19 +140,19 @@ pub struct RestoreInput<'a, 's> {
 #[derive(Debug)]
 pub struct StagedRestore {
     locations: BTreeMap<u64, ReplicaLocation>,
-    marker: String,
+    marker_text: String,
 }
 
 impl StagedRestore {
     /// Whether the source was a surviving replica rather than a backup.
     pub fn is_from_replica(&self) -> bool {
-        self.marker.contains(FROM_REPLICA_MARKER_SUFFIX)
+        self.marker_text.contains(FROM_REPLICA_MARKER_SUFFIX)
     }
 
     /// Returns when staging completed, in milliseconds since the Unix epoch. The staged replicas
     /// lack any changes that the cluster made after that time.
     pub fn completed_at_ms(&self) -> Result<u64, RestoreError> {
-        let locations = self.uninstalled_locations()?;
+        let locations = self.locations_awaiting_install()?;
         locations.first().map_or(Ok(0), |location| {
             marker_time_ms(&staging_dir(&location.dir))
         })
@@ -161,7 +161,7 @@ impl StagedRestore {
     /// Returns the destination directories whose contents must be moved away first.
     pub fn occupied_dirs(&self) -> Result<Vec<&Path>, RestoreError> {
         let mut dirs = Vec::new();
-        for ReplicaLocation { dir, .. } in self.uninstalled_locations()? {
+        for ReplicaLocation { dir, .. } in self.locations_awaiting_install()? {
             if ReplicaDir::new(dir).is_occupied()? {
                 dirs.push(&**dir);
             }
@@ -177,18 +177,18 @@ impl StagedRestore {
 
     /// Installs the staged replicas one at a time.
     pub fn install(self) -> Result<(), RestoreError> {
-        self.uninstalled_locations()?
+        self.locations_awaiting_install()?
             .into_iter()
             .try_for_each(|location| ReplicaDir::new(&location.dir).install())
     }
 
     /// Returns the locations whose replicas are not installed yet.
-    fn uninstalled_locations(&self) -> Result<Vec<&ReplicaLocation>, RestoreError> {
+    fn locations_awaiting_install(&self) -> Result<Vec<&ReplicaLocation>, RestoreError> {
         let mut locations = Vec::new();
         for location in self.locations.values() {
-            if read_marker(&staging_dir(&location.dir))?.as_ref() == Some(&self.marker) {
+            if read_marker(&staging_dir(&location.dir))?.as_ref() == Some(&self.marker_text) {
                 locations.push(location);
-            } else if read_marker(&location.dir)?.as_ref() != Some(&self.marker) {
+            } else if read_marker(&location.dir)?.as_ref() != Some(&self.marker_text) {
                 return Err(dir_error(
                     &location.dir,
                     io::Error::other(STAGING_MISSING_MESSAGE),
@@ -203,10 +203,12 @@ impl StagedRestore {
 pub fn find_interrupted(
     locations: &BTreeMap<u64, ReplicaLocation>,
 ) -> Result<Option<StagedRestore>, RestoreError> {
-    Ok(unfinished_marker(locations)?.map(|marker| StagedRestore {
-        locations: locations.clone(),
-        marker,
-    }))
+    Ok(
+        marker_of_interrupted_install(locations)?.map(|marker| StagedRestore {
+            locations: locations.clone(),
+            marker_text: marker,
+        }),
+    )
 }
 
 /// Builds all replicas in their staging directories. Must be called on a blocking thread of a tokio
@@ -230,7 +232,8 @@ pub fn stage_restore(
     for (ReplicaLocation { dir, .. }, staging_path) in locations.values().zip(&staging_dirs) {
         remove_dir_if_exists(staging_path)?;
         let parent = staging_path.parent().unwrap_or(dir);
-        tenfour_metadata_client::dir::create(parent).map_err(|error| dir_error(parent, error))?;
+        tenfour_metadata_client::dir::create_durably(parent)
+            .map_err(|error| dir_error(parent, error))?;
     }
     let rebuilt_addresses = locations
         .iter()
@@ -279,7 +282,7 @@ pub fn stage_restore(
     Ok((
         StagedRestore {
             locations: locations.clone(),
-            marker,
+            marker_text: marker,
         },
         comparison_totals,
     ))
@@ -287,13 +290,13 @@ pub fn stage_restore(
 
 /// If all replicas were staged but some are not installed yet, returns the text of their common
 /// marker file.
-fn unfinished_marker(
+fn marker_of_interrupted_install(
     locations: &BTreeMap<u64, ReplicaLocation>,
 ) -> Result<Option<String>, RestoreError> {
-    let (mut markers, mut has_uninstalled) = (Vec::new(), false);
+    let (mut markers, mut has_replica_awaiting_install) = (Vec::new(), false);
     for location in locations.values() {
         let staged_marker = read_marker(&staging_dir(&location.dir))?;
-        has_uninstalled |= staged_marker.is_some();
+        has_replica_awaiting_install |= staged_marker.is_some();
         match staged_marker {
             Some(marker) => markers.push(marker),
             None => markers.extend(read_marker(&location.dir)?),
@@ -305,7 +308,7 @@ fn unfinished_marker(
             .all(|pair| matches!(pair, [a, b] if a == b));
     Ok(markers
         .pop()
-        .filter(|_| has_uninstalled && all_markers_match))
+        .filter(|_| has_replica_awaiting_install && all_markers_match))
 }
 
 fn staging_dir(dir: &Path) -> PathBuf {

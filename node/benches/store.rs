@@ -15,7 +15,7 @@ use tenfour_node::disk::{AlignedBuffer, RealDisk};
 use tenfour_node::store::{
     DiskSettings, DiskStore, FetchRange, ShardKey, StoreOutcome, VerifiedRecord, fetch_buffer_bytes,
 };
-use tenfour_types::record::{ShardHeader, header_bytes, record_bytes, shard_digest};
+use tenfour_types::record::{ShardHeader, payload_offset_bytes, record_bytes, shard_digest};
 use tenfour_types::{ClusterId, DiskId, Epoch, LeaseId, MetaGroupId, NodeId, ShardIndex, StripeId};
 
 const DISK_ID: DiskId = DiskId(1);
@@ -78,7 +78,8 @@ fn bench_appends(
     let (completion_sender, completion_receiver) = channel();
     for _ in 0..queue_depth {
         let mut memory = AlignedBuffer::zeroed(record_bytes(payload_bytes));
-        memory[header_bytes(payload_bytes)..header_bytes(payload_bytes) + payload_bytes]
+        memory[payload_offset_bytes(payload_bytes)
+            ..payload_offset_bytes(payload_bytes) + payload_bytes]
             .copy_from_slice(&payload);
         completion_sender.send(FreeBuffer(memory)).unwrap();
     }
@@ -137,8 +138,13 @@ fn append(
         disk: DISK_ID,
         digest,
     };
-    assert!(header.write(checksums, crc64, &mut memory[..header_bytes(payload_bytes)]));
-    let Ok(record) = VerifiedRecord::verify(memory, header_bytes(payload_bytes) + payload_bytes)
+    assert!(header.write(
+        checksums,
+        crc64,
+        &mut memory[..payload_offset_bytes(payload_bytes)]
+    ));
+    let Ok(record) =
+        VerifiedRecord::verify(memory, payload_offset_bytes(payload_bytes) + payload_bytes)
     else {
         panic!("the record failed verification")
     };
@@ -206,18 +212,18 @@ fn print_row(
     label: &str,
     payload_bytes: usize,
     queue_depth: usize,
-    count: u64,
+    completed_operations: u64,
     flushes: Option<u64>,
     elapsed: Duration,
     cpu_elapsed: Duration,
 ) {
-    let (seconds, operation_count) = (elapsed.as_secs_f64(), count as f64);
+    let (seconds, operation_count) = (elapsed.as_secs_f64(), completed_operations as f64);
     let total_bytes = operation_count * payload_bytes as f64;
-    let appends_per_flush = flushes.map_or(label.to_owned(), |flushes| {
+    let per_flush_column = flushes.map_or(label.to_owned(), |flushes| {
         format!("{:.1}", operation_count / flushes as f64)
     });
     println!(
-        "{payload_bytes:>9} {queue_depth:>6} {:>11.0} {:>9.1} {appends_per_flush:>10} {:>9.1} {:>12.1} {:>10.2}",
+        "{payload_bytes:>9} {queue_depth:>6} {:>11.0} {:>9.1} {per_flush_column:>10} {:>9.1} {:>12.1} {:>10.2}",
         operation_count / seconds,
         total_bytes / seconds / 1e6,
         seconds * 1e6 / operation_count,

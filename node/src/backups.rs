@@ -8,7 +8,7 @@
 
 use crate::OpenDisks;
 use crate::background::BackgroundTask;
-use crate::store::{DiskStore, Page, RecordMemory, ShardKey};
+use crate::store::{CopyPage, DiskStore, RecordMemory, ShardKey};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,7 @@ use tokio::time::sleep;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// Number of shard copies scanned per batch.
-const BATCH_COPIES: usize = 1024;
+const COPIES_PER_SCAN_PAGE: usize = 1024;
 
 /// Deletes obsolete backups in the background until dropped.
 pub struct BackupRetention {
@@ -129,18 +129,18 @@ async fn remove_obsolete_backups<M: RecordMemory>(
     };
     let is_obsolete =
         |backup_number| backup_number > last_protected_backup && backups.is_obsolete(backup_number);
-    let lowest_key = |index| ShardKey {
+    let first_backup_key = |index| ShardKey {
         stripe: chunk_stripe_id(0, 0),
         index,
         digest: Digest([0; DIGEST_BYTES]),
     };
-    let mut cursor = ShardIndex::new(0).map(lowest_key);
+    let mut cursor = ShardIndex::new(0).map(first_backup_key);
     let mut removed_count = 0;
     loop {
         let page = store
-            .run_blocking(move |store| store.copies(cursor, BATCH_COPIES))
+            .run_blocking(move |store| store.copies(cursor, COPIES_PER_SCAN_PAGE))
             .await;
-        let Ok(Ok(Page { copies, next })) = page else {
+        let Ok(Ok(CopyPage { copies, next })) = page else {
             break;
         };
         let keys = copies.into_iter().map(|copy| copy.key);
@@ -175,7 +175,7 @@ mod tests {
     use std::collections::BTreeMap;
     use tenfour_erasure::{block_sums, crc64};
     use tenfour_metadata_client::api::{BackupInfo, Backups};
-    use tenfour_types::record::{ShardHeader, header_bytes, record_bytes, shard_digest};
+    use tenfour_types::record::{ShardHeader, payload_offset_bytes, record_bytes, shard_digest};
     use tenfour_types::{ClusterId, Epoch, NodeId};
 
     /// Builds a shard of a backup's catalogue.
@@ -192,7 +192,7 @@ mod tests {
             digest,
         };
         let mut memory = AlignedBuffer::zeroed(record_bytes(4096));
-        let payload_offset = header_bytes(4096);
+        let payload_offset = payload_offset_bytes(4096);
         assert!(header.write(&checksums, crc64, &mut memory[..payload_offset]));
         memory[payload_offset..payload_offset + 4096].copy_from_slice(&payload);
         VerifiedRecord::verify(memory, payload_offset + 4096)

@@ -13,8 +13,8 @@ use crate::config::{DiskConfig, NodeConfig};
 use crate::disk::Disk;
 use crate::disk_state::{DiskOpenState, DiskOpenStates};
 use crate::missing::{is_missing_disk_error, wait_for_any_disk};
-use crate::service::NodeState;
-use crate::store::{DiskSettings, DiskStore, OnPoison, OpenError, Progress, SUPERBLOCK};
+use crate::service::SharedNodeState;
+use crate::store::{DiskSettings, DiskStore, OnPoison, OpenError, Progress, SUPERBLOCK_FILE_NAME};
 use std::collections::BTreeMap;
 use std::future::pending;
 use std::io;
@@ -30,9 +30,9 @@ use tokio::time::{sleep, timeout};
 
 /// How long to keep retrying at `FAST_RETRY_INTERVAL` when another process holds a disk's lock.
 /// After a restart, the node's previous process may not have released it yet.
-const IN_USE_TIMEOUT: Duration = Duration::from_secs(5);
+const FAST_RETRY_PERIOD: Duration = Duration::from_secs(5);
 const FAST_RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// Retry interval once `IN_USE_TIMEOUT` has passed. A disk can stay locked for a long time, because
+/// Retry interval once `FAST_RETRY_PERIOD` has passed. A disk can stay locked for a long time, because
 /// a killed process exits only after all its disk I/O has returned.
 const SLOW_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Once the first disk is open, the node waits this long for the others before it starts serving.
@@ -51,13 +51,14 @@ const FOREGROUND_REPLAY_SEGMENTS_MAX: usize = 64;
 /// Maximum length of the reason that a heartbeat reports for an offline disk.
 const REASON_CHARS_MAX: usize = 300;
 
-type OpenFn = dyn Fn(&DiskConfig, &Progress) -> Result<DiskStore<Buffer>, OpenError> + Send + Sync;
+type OpenDiskFn =
+    dyn Fn(&DiskConfig, &Progress) -> Result<DiskStore<Buffer>, OpenError> + Send + Sync;
 
 /// Returns the configured disks that are not fully in service, with the reasons.
-pub(crate) fn offline_disks(config: &NodeConfig, node_state: &NodeState) -> Vec<OfflineDisk> {
+pub(crate) fn offline_disks(config: &NodeConfig, node_state: &SharedNodeState) -> Vec<OfflineDisk> {
     let (open_disks, disk_states) = (
         node_state.open_disks(),
-        node_state.disk_states.borrow().clone(),
+        node_state.unopened_disk_states.borrow().clone(),
     );
     let describe_unopened = |disk_config: &DiskConfig| {
         let (is_opening, reason) = match (
@@ -76,7 +77,7 @@ pub(crate) fn offline_disks(config: &NodeConfig, node_state: &NodeState) -> Vec<
         Some(offline_disk(disk_config, is_opening, reason))
     };
     let unopened_disks = config.disks.iter().filter_map(describe_unopened);
-    let degraded_disks = config.disks.iter().filter_map(|disk_config| {
+    let poisoned_or_rebuilding_disks = config.disks.iter().filter_map(|disk_config| {
         let store = open_disks.get(&disk_config.id)?;
         match (store.poison_reason(), store.rebuild_progress()) {
             (Some(reason), _) => Some(offline_disk(disk_config, false, reason.to_owned())),
@@ -92,7 +93,7 @@ pub(crate) fn offline_disks(config: &NodeConfig, node_state: &NodeState) -> Vec<
             (None, None) => None,
         }
     });
-    unopened_disks.chain(degraded_disks).collect()
+    unopened_disks.chain(poisoned_or_rebuilding_disks).collect()
 }
 
 fn offline_disk(disk_config: &DiskConfig, is_opening: bool, reason: String) -> OfflineDisk {
@@ -106,7 +107,7 @@ fn offline_disk(disk_config: &DiskConfig, is_opening: bool, reason: String) -> O
 }
 
 fn describe_progress(activity: &str, progress: &Progress) -> String {
-    match progress.segments() {
+    match progress.segment_counts() {
         (_, 0) => activity.to_owned(),
         (segments_read, total_segments) => {
             format!("{activity}: {segments_read} of {total_segments} segments read")
@@ -116,16 +117,16 @@ fn describe_progress(activity: &str, progress: &Progress) -> String {
 
 /// Opens a node's disks in the background, until dropped.
 pub(crate) struct DiskOpener {
-    shared: Arc<OpenerState>,
+    opener_state: Arc<OpenerState>,
     open_tasks: JoinSet<()>,
 }
 
 struct OpenerState {
-    node_state: Arc<NodeState>,
+    node_state: Arc<SharedNodeState>,
     /// The error of each disk that failed to open, by the disk's position in the configuration. One
     /// of them is reported if no disk opens.
     errors: parking_lot::Mutex<BTreeMap<usize, StartError>>,
-    open_disk: Box<OpenFn>,
+    open_disk: Box<OpenDiskFn>,
     on_poison: OnPoison,
     missing_disk_timeout: Duration,
     hung_disk_timeout: Duration,
@@ -135,7 +136,7 @@ impl DiskOpener {
     /// Starts opening all disks concurrently.
     pub(crate) fn open<D: Disk>(
         config: &NodeConfig,
-        node_state: &Arc<NodeState>,
+        node_state: &Arc<SharedNodeState>,
         open_device: impl Fn(&DiskConfig) -> io::Result<D> + Send + Sync + 'static,
         on_poison: OnPoison,
     ) -> Self {
@@ -162,7 +163,7 @@ impl DiskOpener {
             tasks.spawn(Arc::clone(&shared).open_with_retries(config_index, disk_config));
         }
         Self {
-            shared,
+            opener_state: shared,
             open_tasks: tasks,
         }
     }
@@ -175,12 +176,12 @@ impl DiskOpener {
         first_disk_timeout: Duration,
     ) -> Result<(), StartError> {
         let straggler_timeout = async {
-            self.shared.node_state.wait_for_any_open_disk().await;
+            self.opener_state.node_state.wait_for_any_open_disk().await;
             sleep(STRAGGLER_TIMEOUT.scaled()).await;
         };
         tokio::select! {
             biased;
-            () = self.shared.wait_until_none_opening() => self.shared.startup_error().map_or(Ok(()), Err),
+            () = self.opener_state.wait_until_no_disk_is_opening() => self.opener_state.take_startup_error().map_or(Ok(()), Err),
             () = straggler_timeout => {
                 tracing::warn!(disks = ?self.opening_disks(), "some disks are slow to open; serving the others meanwhile");
                 Ok(())
@@ -194,15 +195,15 @@ impl DiskOpener {
 
     /// Resolves once every disk has failed to open. Never resolves if any disk opens.
     pub(crate) async fn wait_until_all_failed(&self) -> StartError {
-        self.shared.wait_until_none_opening().await;
-        match self.shared.startup_error() {
+        self.opener_state.wait_until_no_disk_is_opening().await;
+        match self.opener_state.take_startup_error() {
             Some(error) => error,
             None => pending().await,
         }
     }
 
     fn opening_disks(&self) -> Vec<DiskId> {
-        let disk_states = self.shared.node_state.disk_states.borrow();
+        let disk_states = self.opener_state.node_state.unopened_disk_states.borrow();
         let opening_disks = disk_states.iter().filter(|(_, state)| state.is_opening());
         opening_disks.map(|(disk_id, _)| *disk_id).collect()
     }
@@ -216,26 +217,26 @@ impl DiskOpener {
 impl OpenerState {
     /// Returns the error to report for a failed startup, or `None` if a disk is open. Prefers the
     /// first configured disk whose error is not merely that it is missing.
-    fn startup_error(&self) -> Option<StartError> {
+    fn take_startup_error(&self) -> Option<StartError> {
         if !self.node_state.open_disks().is_empty() {
             return None;
         }
         let mut errors = self.errors.lock();
-        let first_error = errors
+        let preferred_error = errors
             .iter()
             .min_by_key(|(config_index, error)| (error.is_missing(), **config_index));
-        let first_config_index = first_error.map(|(config_index, _)| *config_index);
-        first_config_index.and_then(|config_index| errors.remove(&config_index))
+        let preferred_config_index = preferred_error.map(|(config_index, _)| *config_index);
+        preferred_config_index.and_then(|config_index| errors.remove(&config_index))
     }
 
     /// Resolves when no disk is being opened.
-    async fn wait_until_none_opening(&self) {
+    async fn wait_until_no_disk_is_opening(&self) {
         let is_none_opening =
             |states: &DiskOpenStates| !states.values().any(DiskOpenState::is_opening);
         // Cannot fail: `self` holds the sender.
         let _ = self
             .node_state
-            .disk_states
+            .unopened_disk_states
             .subscribe()
             .wait_for(is_none_opening)
             .await;
@@ -254,12 +255,12 @@ impl OpenerState {
             let is_missing = !disk_config.may_create && error.is_missing();
             // A read-only disk may merely be mounted with the wrong options, so it gets the same
             // grace period as a missing disk.
-            let is_in_grace_period = error.is_read_only()
+            let is_in_read_only_grace_period = error.is_read_only()
                 && first_read_only_at
                     .get_or_insert_with(Instant::now)
                     .elapsed()
                     < self.missing_disk_timeout;
-            is_transient = is_in_grace_period || error.is_retryable();
+            is_transient = is_in_read_only_grace_period || error.is_retryable();
             let is_lost =
                 !disk_config.may_create && !is_missing && !is_transient && error.is_disk_lost();
             tracing::error!(
@@ -280,13 +281,13 @@ impl OpenerState {
             self.errors.lock().insert(config_index, error);
             self.set_state(&disk_config, state);
             if is_lost {
-                self.mark_lost(&disk_config).await;
+                self.mark_lost_unless_misplaced(&disk_config).await;
             }
             if is_transient {
                 sleep(SLOW_RETRY_INTERVAL.scaled()).await;
                 continue;
             }
-            if !is_missing || !self.wait_for_disk(&disk_config).await {
+            if !is_missing || !self.wait_for_disk_or_mark_lost(&disk_config).await {
                 return;
             }
             tracing::info!(
@@ -299,13 +300,13 @@ impl OpenerState {
 
     fn set_state(&self, disk_config: &DiskConfig, state: DiskOpenState) {
         self.node_state
-            .disk_states
+            .unopened_disk_states
             .send_modify(|states| drop(states.insert(disk_config.id, state)));
     }
 
     /// Waits for a missing disk, and returns whether it appeared in time. On timeout, calls
-    /// `mark_lost`.
-    async fn wait_for_disk(&self, disk_config: &DiskConfig) -> bool {
+    /// `mark_lost_unless_misplaced`.
+    async fn wait_for_disk_or_mark_lost(&self, disk_config: &DiskConfig) -> bool {
         if timeout(
             self.missing_disk_timeout,
             wait_for_any_disk(from_ref(disk_config)),
@@ -315,23 +316,23 @@ impl OpenerState {
         {
             return true;
         }
-        self.mark_lost(disk_config).await;
+        self.mark_lost_unless_misplaced(disk_config).await;
         false
     }
 
     /// Marks a disk as lost, unless the disk turns up in a directory configured for another disk.
     /// First waits briefly for the other disks to open, since only opening them reveals such a
     /// mix-up.
-    async fn mark_lost(&self, disk_config: &DiskConfig) {
+    async fn mark_lost_unless_misplaced(&self, disk_config: &DiskConfig) {
         let _ = timeout(
             MISPLACED_CHECK_TIMEOUT.scaled(),
-            self.wait_until_none_opening(),
+            self.wait_until_no_disk_is_opening(),
         )
         .await;
         let is_misplaced = |state: &DiskOpenState| matches!(state, DiskOpenState::Misplaced(found_disk, _) if *found_disk == disk_config.id);
         if !self
             .node_state
-            .disk_states
+            .unopened_disk_states
             .borrow()
             .values()
             .any(is_misplaced)
@@ -419,7 +420,7 @@ struct CancelOnDrop(Arc<Progress>);
 
 impl Drop for CancelOnDrop {
     fn drop(&mut self) {
-        self.0.stop();
+        self.0.cancel();
     }
 }
 
@@ -434,7 +435,7 @@ fn open_disk_with_fast_retries<D: Disk>(
     loop {
         match try_open(config, disk_config, open_device, on_poison, progress) {
             Err(error)
-                if error.is_retryable() && started_at.elapsed() < IN_USE_TIMEOUT.scaled() =>
+                if error.is_retryable() && started_at.elapsed() < FAST_RETRY_PERIOD.scaled() =>
             {
                 std::thread::sleep(FAST_RETRY_INTERVAL);
             }
@@ -463,7 +464,7 @@ fn try_open<D: Disk>(
             false => error.into(),
         }
     })?;
-    let has_superblock = disk.list()?.iter().any(|name| name == SUPERBLOCK);
+    let has_superblock = disk.list()?.iter().any(|name| name == SUPERBLOCK_FILE_NAME);
     let store = match disk_config.may_create && !has_superblock {
         true => DiskStore::create(disk, settings, Arc::clone(on_poison)),
         false => DiskStore::open_with_progress(
@@ -501,7 +502,7 @@ mod tests {
             capacity_bytes: 256 << 20,
             may_create: true,
         }];
-        let node_state = Arc::new(NodeState::new(&config));
+        let node_state = Arc::new(SharedNodeState::new(&config));
         let (gate_sender, gate_receiver) = mpsc::channel::<()>();
         let gate_receiver = parking_lot::Mutex::new(gate_receiver);
         let open_device = move |disk_config: &DiskConfig| {

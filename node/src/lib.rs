@@ -49,7 +49,7 @@ use disk::{Disk, RealDisk};
 use disk_state::DiskOpenState;
 use disks::{DiskOpener, FIRST_DISK_TIMEOUT};
 use futures::future::BoxFuture;
-use service::{Listeners, NodeState};
+use service::{Listeners, SharedNodeState};
 use std::collections::HashMap;
 use std::io;
 use std::path::PathBuf;
@@ -66,7 +66,7 @@ use tokio::sync::watch;
 
 /// A running node.
 pub struct Node {
-    state: Arc<NodeState>,
+    state: Arc<SharedNodeState>,
     listeners: Listeners,
     disk_opener: DiskOpener,
     poisoned_disks: watch::Receiver<Vec<DiskId>>,
@@ -92,7 +92,7 @@ impl Node {
         let on_poison: OnPoison = Arc::new(move |disk_id| {
             poisoned_disks_sender.send_modify(|disk_ids| disk_ids.push(disk_id));
         });
-        let state = Arc::new(NodeState::new(&config));
+        let state = Arc::new(SharedNodeState::new(&config));
         state.epoch_check.set_map(&config.map);
         let disk_opener = DiskOpener::open(&config, &state, open_device, on_poison);
         disk_opener
@@ -164,7 +164,7 @@ impl Node {
     /// Returns the disks that were found in a directory configured for another disk. Such disks are
     /// neither served nor marked as lost.
     pub fn misplaced_disks(&self) -> Vec<DiskId> {
-        let disk_states = self.state.disk_states.borrow();
+        let disk_states = self.state.unopened_disk_states.borrow();
         let disk_ids = disk_states.values().filter_map(|state| match state {
             DiskOpenState::Misplaced(disk_id, _) => Some(*disk_id),
             _ => None,
@@ -180,7 +180,7 @@ impl Node {
 
     /// Returns true if no disk is being served yet, but at least one is still opening. Until a disk
     /// opens, the node cannot serve any request.
-    pub fn is_opening(&self) -> bool {
+    pub fn is_waiting_for_first_disk(&self) -> bool {
         let is_any_served = self
             .state
             .open_disks()
@@ -191,7 +191,7 @@ impl Node {
 
     /// Resolves if the node started with no disk open, and all disks then failed to open. Otherwise
     /// never resolves.
-    pub async fn all_disks_failed(&self) -> StartError {
+    pub async fn wait_until_all_disks_failed(&self) -> StartError {
         self.disk_opener.wait_until_all_failed().await
     }
 

@@ -2,7 +2,7 @@
 //! disks are mounted.
 
 use crate::config::DiskConfig;
-use crate::store::SUPERBLOCK;
+use crate::store::SUPERBLOCK_FILE_NAME;
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 use tenfour_types::Scaled;
@@ -20,7 +20,7 @@ pub async fn wait_for_any_disk(disks: &[DiskConfig]) {
 /// Returns whether any of these disks has a superblock. Writes nothing, since the directory may be
 /// a mount point whose disk is about to be mounted.
 async fn is_any_present(disks: Vec<DiskConfig>) -> bool {
-    let is_present = |disk: &DiskConfig| disk.dir.join(SUPERBLOCK).exists();
+    let is_present = |disk: &DiskConfig| disk.dir.join(SUPERBLOCK_FILE_NAME).exists();
     tokio::task::spawn_blocking(move || disks.iter().any(is_present))
         .await
         .unwrap_or(false)
@@ -32,7 +32,7 @@ pub(crate) fn is_missing_disk_error(disk: &DiskConfig, error: &io::Error) -> boo
     match error.kind() {
         ErrorKind::NotFound => true,
         ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem => {
-            matches!(disk.dir.join(SUPERBLOCK).try_exists(), Ok(false))
+            matches!(disk.dir.join(SUPERBLOCK_FILE_NAME).try_exists(), Ok(false))
         }
         _ => false,
     }

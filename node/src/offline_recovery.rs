@@ -13,7 +13,7 @@ pub use discovery::{DiscoveredCluster, discover};
 pub use nodes::NodeAddress;
 
 use crate::peer::FetchError;
-use crate::store::{OfflineDiskStore, OpenError, Page, ShardKey, StoredCopy};
+use crate::store::{CopyPage, OfflineDiskStore, OpenError, ShardKey, StoredCopy};
 use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::ops::Range;
@@ -22,7 +22,7 @@ use std::sync::Arc;
 use tenfour_erasure::{best, reconstruct_shortened};
 use tenfour_metadata_client::backup::{
     Backup, GroupSnapshot, SealError, StoredShard, UsedIds, chunk_shape, chunk_stripe_id, open,
-    with_shape,
+    stripe_id_with_shape,
 };
 use tenfour_rdma::ClusterKey;
 use tenfour_types::limits::{DIGEST_BYTES, TOTAL_SHARDS};
@@ -33,7 +33,7 @@ use tenfour_types::{
 use thiserror::Error;
 
 /// Page size when listing all shard copies of a disk.
-const BATCH_COPIES: usize = 4096;
+const COPIES_PER_PAGE: usize = 4096;
 
 /// Why a local or remote disk cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -50,7 +50,11 @@ enum RecoverySourceError {
 trait RecoverySource: Send + Sync {
     fn id(&self) -> (NodeId, DiskId);
     /// Returns a page of about `limit` shard copies that follow `cursor`, in key order.
-    fn copies(&self, cursor: Option<ShardKey>, limit: usize) -> Result<Page, RecoverySourceError>;
+    fn copies(
+        &self,
+        cursor: Option<ShardKey>,
+        limit: usize,
+    ) -> Result<CopyPage, RecoverySourceError>;
     /// Reads and verifies a shard's payload.
     fn read(&self, copy: &StoredCopy) -> Result<Vec<u8>, RecoverySourceError>;
 }
@@ -59,7 +63,11 @@ impl RecoverySource for OfflineDiskStore {
     fn id(&self) -> (NodeId, DiskId) {
         (self.superblock().node, self.superblock().disk_id)
     }
-    fn copies(&self, cursor: Option<ShardKey>, limit: usize) -> Result<Page, RecoverySourceError> {
+    fn copies(
+        &self,
+        cursor: Option<ShardKey>,
+        limit: usize,
+    ) -> Result<CopyPage, RecoverySourceError> {
         Self::copies(self, cursor, limit).map_err(RecoverySourceError::Index)
     }
     fn read(&self, copy: &StoredCopy) -> Result<Vec<u8>, RecoverySourceError> {
@@ -147,19 +155,21 @@ impl RecoveryDisks {
 
     /// Returns all backups, newest first. This call blocks.
     pub fn list_backups(&self) -> Vec<FoundBackup> {
-        let mut shard_masks: BTreeMap<StripeId, u16> = BTreeMap::new();
+        let mut present_shard_masks: BTreeMap<StripeId, u16> = BTreeMap::new();
         for source in &self.sources {
             for StoredCopy { key, .. } in
-                copies_from(&**source, chunk_stripe_id(0, 0), BATCH_COPIES)
+                copies_from(&**source, chunk_stripe_id(0, 0), COPIES_PER_PAGE)
             {
-                *shard_masks.entry(key.stripe).or_default() |= 1 << key.index.get();
+                *present_shard_masks.entry(key.stripe).or_default() |= 1 << key.index.get();
             }
         }
-        let mut backup_numbers: Vec<u64> =
-            shard_masks.keys().map(|stripe| stripe.lease.0).collect();
+        let mut backup_numbers: Vec<u64> = present_shard_masks
+            .keys()
+            .map(|stripe| stripe.lease.0)
+            .collect();
         backup_numbers.dedup();
         let backups = backup_numbers.into_iter().rev().map(|number| {
-            let backup = self.load_backup(number, &shard_masks);
+            let backup = self.load_backup(number, &present_shard_masks);
             FoundBackup { number, backup }
         });
         backups.collect()
@@ -168,19 +178,19 @@ impl RecoveryDisks {
     fn load_backup(
         &self,
         number: u64,
-        shard_masks: &BTreeMap<StripeId, u16>,
+        present_shard_masks: &BTreeMap<StripeId, u16>,
     ) -> Result<Backup, IncompleteBackup> {
         let shape = self.backup_shape(number);
-        let catalogue_stripe = with_shape(chunk_stripe_id(number, 0), shape);
-        if !shard_masks.contains_key(&catalogue_stripe) {
+        let catalogue_stripe = stripe_id_with_shape(chunk_stripe_id(number, 0), shape);
+        if !present_shard_masks.contains_key(&catalogue_stripe) {
             return Err(IncompleteBackup::Unfinished);
         }
         let backup = Backup::from_bytes(&self.read_chunk(catalogue_stripe, shape)?)
             .map_err(|_| SealError::UnknownFormat);
         let backup = backup.map_err(RecoveryError::Seal)?;
         let is_unrecoverable = |stripe: &StripeId| {
-            shard_masks
-                .get(&with_shape(*stripe, shape))
+            present_shard_masks
+                .get(&stripe_id_with_shape(*stripe, shape))
                 .is_none_or(|shard_mask| (shard_mask.count_ones() as usize) < shape.data_shards())
         };
         match backup
@@ -223,7 +233,7 @@ impl RecoveryDisks {
             disks: Arc::clone(self),
             backup_number,
             shape: None,
-            chunks: chunk_numbers,
+            remaining_chunk_numbers: chunk_numbers,
             current_chunk: io::Cursor::default(),
         })
     }
@@ -245,17 +255,20 @@ impl RecoveryDisks {
                 }) = copies_from(&**source, start_stripe, 1).next()
             {
                 match stripe.meta_group {
-                    MetaGroupId::BACKUPS => used_ids.backup = used_ids.backup.max(stripe.lease.0),
+                    MetaGroupId::BACKUPS => {
+                        used_ids.highest_backup_number =
+                            used_ids.highest_backup_number.max(stripe.lease.0);
+                    }
                     _ => used_ids.lease = used_ids.lease.max(stripe.lease),
                 }
-                let last_id_of_lease = u128::from_be_bytes(
+                let last_stripe_id_of_lease = u128::from_be_bytes(
                     StripeId {
                         counter: u64::MAX,
                         ..stripe
                     }
                     .to_bytes(),
                 );
-                next_start_stripe = last_id_of_lease
+                next_start_stripe = last_stripe_id_of_lease
                     .checked_add(1)
                     .map(|next_id| StripeId::from_bytes(next_id.to_be_bytes()));
             }
@@ -301,12 +314,12 @@ impl RecoveryDisks {
                 if copy.key.stripe != stripe || readable_shards == shape.data_shards() {
                     break;
                 }
-                let Some(slot @ None) = shards.get_mut(copy.key.index.get()) else {
+                let Some(empty_entry @ None) = shards.get_mut(copy.key.index.get()) else {
                     continue;
                 };
                 match source.read(&copy) {
                     Ok(payload) => {
-                        *slot = Some(payload);
+                        *empty_entry = Some(payload);
                         readable_shards += 1;
                     }
                     Err(error) => {
@@ -355,14 +368,15 @@ fn copies_from(
             if is_last_page {
                 return None;
             }
-            let Page { copies, next } = source.copies(cursor, batch_size).unwrap_or_else(|error| {
-                tracing::error!(
-                    target_id = %source.id().1,
-                    %error,
-                    "failed to list a disk's shards; skipping the rest of the disk"
-                );
-                Page::default()
-            });
+            let CopyPage { copies, next } =
+                source.copies(cursor, batch_size).unwrap_or_else(|error| {
+                    tracing::error!(
+                        target_id = %source.id().1,
+                        %error,
+                        "failed to list a disk's shards; skipping the rest of the disk"
+                    );
+                    CopyPage::default()
+                });
             (page, cursor, is_last_page) = (copies.into_iter(), next, next.is_none());
         }
     })
@@ -374,7 +388,7 @@ fn object_shards(source: &dyn RecoverySource) -> impl Iterator<Item = StoredShar
     let copies = copies_from(
         source,
         StripeId::from_bytes([0; StripeId::BYTES]),
-        BATCH_COPIES,
+        COPIES_PER_PAGE,
     );
     let shards = copies.map(
         move |StoredCopy {
@@ -428,7 +442,7 @@ struct SnapshotReader {
     backup_number: u64,
     /// `None` until the first `read`, because looking up the shape blocks on disk or network I/O.
     shape: Option<Shape>,
-    chunks: Range<u64>,
+    remaining_chunk_numbers: Range<u64>,
     current_chunk: io::Cursor<Vec<u8>>,
 }
 
@@ -439,13 +453,14 @@ impl Read for SnapshotReader {
             if bytes_read > 0 || out.is_empty() {
                 return Ok(bytes_read);
             }
-            let Some(chunk_number) = self.chunks.next() else {
+            let Some(chunk_number) = self.remaining_chunk_numbers.next() else {
                 return Ok(0);
             };
             let shape = *self
                 .shape
                 .get_or_insert_with(|| self.disks.backup_shape(self.backup_number));
-            let stripe = with_shape(chunk_stripe_id(self.backup_number, chunk_number), shape);
+            let stripe =
+                stripe_id_with_shape(chunk_stripe_id(self.backup_number, chunk_number), shape);
             let content = self.disks.read_chunk(stripe, shape).map_err(|error| {
                 io::Error::other(format!(
                     "chunk {chunk_number} of backup {}: {error}",

@@ -13,7 +13,7 @@ use std::time::Duration;
 use tenfour_rdma::{
     Buffer, ConnectError, ConnectOptions, Connection, Domain, Endpoint, Received, Remote,
 };
-use tenfour_types::shard_service::{FromNode, Hello, ShardError, ShardTable, ToNode};
+use tenfour_types::shard_service::{FromNode, Hello, ShardChecksums, ShardError, ToNode};
 use tenfour_types::{NodeId, Scaled, Wire};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -61,7 +61,7 @@ pub(crate) struct Peer {
 
 #[derive(Default)]
 struct PendingRequests {
-    last_id: u32,
+    last_request_id: u32,
     /// `None` once the connection has ended.
     response_senders: Option<HashMap<u32, oneshot::Sender<FromNode>>>,
 }
@@ -93,7 +93,7 @@ impl Peer {
             _ => return Err(PeerError::UnexpectedMessage),
         }
         let pending_requests = Arc::new(Mutex::new(PendingRequests {
-            last_id: 0,
+            last_request_id: 0,
             response_senders: Some(HashMap::new()),
         }));
         let receiver_task = tokio::spawn(receive_responses(
@@ -125,7 +125,7 @@ impl Peer {
         range: Range<usize>,
         response_timeout: Duration,
         make_request: impl FnOnce(u32, Remote) -> ToNode,
-    ) -> Result<(Buffer, ShardTable), FetchError> {
+    ) -> Result<(Buffer, ShardChecksums), FetchError> {
         let grant = self
             .connection
             .grant_write(buffer, range, GRANT_TTL.scaled());
@@ -171,8 +171,8 @@ impl Peer {
 
     fn register_request(&self, response_sender: oneshot::Sender<FromNode>) -> Option<u32> {
         let mut pending_requests = self.pending_requests.lock();
-        pending_requests.last_id = pending_requests.last_id.wrapping_add(1);
-        let request_id = pending_requests.last_id;
+        pending_requests.last_request_id = pending_requests.last_request_id.wrapping_add(1);
+        let request_id = pending_requests.last_request_id;
         pending_requests
             .response_senders
             .as_mut()?

@@ -10,7 +10,7 @@ use tenfour_types::{Level, MetaGroupId, StripeId, StripeRow};
 const ROWS_PER_PAGE: u32 = 512;
 /// With up to this many placement groups selected, a query by selector is always preferred to a
 /// full scan, even if they are most of the cluster's placement groups.
-const CHEAP_SELECTION_GROUPS_MAX: usize = 256;
+const CHEAP_QUERY_PLACEMENT_GROUPS_MAX: usize = 256;
 
 /// Failure to fetch stripe rows.
 #[derive(Debug, thiserror::Error)]
@@ -58,7 +58,7 @@ fn prefers_full_scan(selectors: &[StripeSelector], placement_group_count: usize)
         .iter()
         .filter(|selector| matches!(selector, StripeSelector::Group(_)))
         .count();
-    selected_group_count > CHEAP_SELECTION_GROUPS_MAX
+    selected_group_count > CHEAP_QUERY_PLACEMENT_GROUPS_MAX
         && 8 * selected_group_count > placement_group_count
 }
 
@@ -108,7 +108,7 @@ impl RowScan {
     /// Returns the next page, from a single metadata group, or `None` at the end. After an error,
     /// the next call resumes at the same position.
     pub(crate) async fn next_page(&mut self) -> Result<Option<Vec<StripeRow>>, RowFetchError> {
-        while let Some(meta_group) = self.next_group() {
+        while let Some(meta_group) = self.next_meta_group() {
             let page = match self.scan_by_selectors(meta_group).await? {
                 Some(page) => page,
                 None => self.scan_fallback(meta_group).await?,
@@ -126,7 +126,7 @@ impl RowScan {
 
     /// Returns the metadata group to scan next. At the end of the scan, starts over if a group was
     /// split in the meantime: a row that moved to the new group may have been missed.
-    fn next_group(&mut self) -> Option<MetaGroupId> {
+    fn next_meta_group(&mut self) -> Option<MetaGroupId> {
         if self.remaining_meta_groups.is_empty() && !self.selectors.is_empty() {
             let current_groups = self.metadata.index_groups();
             if current_groups != self.known_meta_groups {
@@ -156,7 +156,7 @@ impl RowScan {
             .metadata
             .query(
                 meta_group,
-                IndexQuery::StripesAt {
+                IndexQuery::StripesMatching {
                     selectors,
                     after,
                     limit,
@@ -165,7 +165,7 @@ impl RowScan {
             .await?
             .response
         {
-            IndexResponse::StripesAt(page) => Ok(page),
+            IndexResponse::StripesMatching(page) => Ok(page),
             _ => Err(RowFetchError::UnexpectedResponse),
         }
     }
@@ -254,7 +254,7 @@ mod tests {
 
     /// Puts a single-stripe object into each placement group. In even-numbered groups, the stripe
     /// has an override that places shard 3 on disk 77.
-    async fn put_object_per_group(metadata: &Metadata, group_count: u32) {
+    async fn put_object_per_placement_group(metadata: &Metadata, group_count: u32) {
         let name = BucketName::new("bucket").unwrap();
         let create_bucket = ClusterCommand::CreateBucket {
             name,
@@ -334,8 +334,8 @@ mod tests {
     async fn scan_returns_only_selected_rows() {
         let dir = tempfile::tempdir().unwrap();
         let (server, metadata) = start_metadata(dir.path()).await;
-        put_object_per_group(&metadata, 40).await;
-        let scanned_groups = async |selectors: &[StripeSelector]| {
+        put_object_per_placement_group(&metadata, 40).await;
+        let placement_groups_of_scanned_rows = async |selectors: &[StripeSelector]| {
             let mut scan = RowScan::new(&metadata, selectors.to_vec(), ScanFallback::All);
             let mut groups = Vec::new();
             while let Some(page) = scan.next_page().await.unwrap() {
@@ -346,17 +346,17 @@ mod tests {
         };
         let [shard_3, shard_5] = [3, 5].map(|index| ShardIndex::new(index).unwrap());
         let override_selectors = [
-            StripeSelector::OverrideFrom(PlacementGroupId(8), shard_3),
-            StripeSelector::OverrideFrom(PlacementGroupId(8), shard_5),
+            StripeSelector::OverridesOfSlot(PlacementGroupId(8), shard_3),
+            StripeSelector::OverridesOfSlot(PlacementGroupId(8), shard_5),
         ];
         let started_at = Instant::now();
         // Until the secondary index is complete, the scan returns all rows.
-        while scanned_groups(&override_selectors).await != [8] {
+        while placement_groups_of_scanned_rows(&override_selectors).await != [8] {
             assert!(started_at.elapsed() < TIMEOUT);
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         assert_eq!(
-            scanned_groups(&[
+            placement_groups_of_scanned_rows(&[
                 StripeSelector::Group(PlacementGroupId(7)),
                 StripeSelector::Group(PlacementGroupId(30))
             ])
@@ -364,11 +364,11 @@ mod tests {
             [7, 30]
         );
         assert_eq!(
-            scanned_groups(&[StripeSelector::OverrideOn(DiskId(77))]).await,
+            placement_groups_of_scanned_rows(&[StripeSelector::OverridesToDisk(DiskId(77))]).await,
             (0..40).step_by(2).collect::<Vec<_>>()
         );
-        assert_eq!(scanned_groups(&[]).await, []);
-        // This cluster's map has no placement groups, so only `CHEAP_SELECTION_GROUPS_MAX` decides
+        assert_eq!(placement_groups_of_scanned_rows(&[]).await, []);
+        // This cluster's map has no placement groups, so only `CHEAP_QUERY_PLACEMENT_GROUPS_MAX` decides
         // when the scan falls back to reading all rows.
         let selectors_from_group_7 = |count: u32| {
             (7..7 + count)
@@ -377,11 +377,11 @@ mod tests {
                 .collect::<Vec<_>>()
         };
         assert_eq!(
-            scanned_groups(&selectors_from_group_7(256)).await,
+            placement_groups_of_scanned_rows(&selectors_from_group_7(256)).await,
             (7..40).collect::<Vec<_>>()
         );
         assert_eq!(
-            scanned_groups(&selectors_from_group_7(257)).await,
+            placement_groups_of_scanned_rows(&selectors_from_group_7(257)).await,
             (0..40).collect::<Vec<_>>(),
             "expected a full scan"
         );
@@ -410,7 +410,7 @@ mod tests {
         );
         let index = ShardIndex::new(3).unwrap();
         let override_selectors: Vec<StripeSelector> = (0..1433)
-            .map(|group| StripeSelector::OverrideFrom(PlacementGroupId(group), index))
+            .map(|group| StripeSelector::OverridesOfSlot(PlacementGroupId(group), index))
             .collect();
         assert!(
             !prefers_full_scan(&override_selectors, 2048),

@@ -2,7 +2,7 @@
 //! addresses can be recovered if the metadata service is lost.
 
 use crate::background::BackgroundTask;
-use crate::service::NodeState;
+use crate::service::SharedNodeState;
 use crate::store::DiskStore;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -25,7 +25,7 @@ pub struct TopologyRecorder {
 }
 
 impl TopologyRecorder {
-    pub(crate) fn start(node_state: Arc<NodeState>, metadata: Metadata) -> Self {
+    pub(crate) fn start(node_state: Arc<SharedNodeState>, metadata: Metadata) -> Self {
         let _task = BackgroundTask::spawn(async move {
             // One task per disk, so that a hung disk does not delay the others.
             let mut write_tasks: HashMap<_, BackgroundTask> = HashMap::new();

@@ -13,10 +13,10 @@ use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 pub enum TlsClientError {
     /// The CA file is unreadable or has no usable certificate.
     #[error("the CA file {0} is unreadable or contains no usable PEM certificate")]
-    Certificates(String),
+    InvalidCaFile(String),
     /// The TLS library rejected the configuration.
     #[error("invalid TLS client configuration: {0}")]
-    Tls(String),
+    InvalidConfig(String),
 }
 
 /// Builds a TLS configuration that trusts only the certificates in `ca_file`, or the system's
@@ -34,12 +34,12 @@ pub fn config(ca_file: Option<&Path>) -> Result<ClientConfig, TlsClientError> {
     let provider = Arc::new(aws_lc_rs::default_provider());
     let builder =
         ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let builder = builder.map_err(|error| TlsClientError::Tls(error.to_string()))?;
+    let builder = builder.map_err(|error| TlsClientError::InvalidConfig(error.to_string()))?;
     Ok(builder.with_root_certificates(roots).with_no_client_auth())
 }
 
 fn read_roots(file: &Path) -> Result<RootCertStore, TlsClientError> {
-    let certificate_error = || TlsClientError::Certificates(file.display().to_string());
+    let certificate_error = || TlsClientError::InvalidCaFile(file.display().to_string());
     let certificates = CertificateDer::pem_file_iter(file).map_err(|_| certificate_error())?;
     let certificates: Vec<_> = certificates
         .collect::<Result<_, _>>()

@@ -17,7 +17,7 @@ pub struct FreeCapacity {
     pub shard_bytes: u64,
     /// The part of `shard_bytes` that can be stored without reducing the number of node failures
     /// that new stripes tolerate.
-    pub full_tolerance_bytes: u64,
+    pub bytes_at_full_tolerance: u64,
 }
 
 /// Returns the usable capacity, given the free bytes of each node. `free_bytes` must have an entry
@@ -33,7 +33,7 @@ pub fn free_capacity(free_bytes: &[u64], shape: Shape) -> FreeCapacity {
 
 /// Like `free_capacity`, but takes the free bytes of each disk, grouped by node. In small clusters
 /// a few full disks can stop writes although every node has free space, because stripes must also
-/// meet the [minimum disk failure tolerance](Tolerance::floor).
+/// meet the [minimum disk failure tolerance](Tolerance::required_when_full).
 pub fn free_capacity_by_disk(free_bytes: &[Vec<u64>], shape: Shape) -> FreeCapacity {
     let node_free_bytes = |disks: &Vec<u64>| disks.iter().copied().fold(0, u64::saturating_add);
     let node_estimate = free_capacity(
@@ -41,11 +41,11 @@ pub fn free_capacity_by_disk(free_bytes: &[Vec<u64>], shape: Shape) -> FreeCapac
         shape,
     );
     let max_tolerance =
-        Tolerance::for_layout(&free_bytes.iter().map(Vec::len).collect::<Vec<_>>(), shape);
+        Tolerance::for_disks_per_node(&free_bytes.iter().map(Vec::len).collect::<Vec<_>>(), shape);
     if max_tolerance.disks == max_tolerance.nodes {
         return node_estimate;
     }
-    let min_tolerance = max_tolerance.floor();
+    let min_tolerance = max_tolerance.required_when_full();
     let disk_estimate = capacity_for_tolerances(
         &free_bytes.concat(),
         shape,
@@ -55,35 +55,35 @@ pub fn free_capacity_by_disk(free_bytes: &[Vec<u64>], shape: Shape) -> FreeCapac
     // The node estimate ignores the limit on a stripe's shards per disk, and the disk estimate
     // ignores the limit per node. Check both limits together, since the disks with free space may
     // all be in one node.
-    let fits = |bytes_per_shard: u64| {
-        let bytes_for = |shards: usize| bytes_per_shard.saturating_mul(shards as u64);
+    let stripes_fit = |bytes_per_shard: u64| {
+        let bytes_for_shards = |shards: usize| bytes_per_shard.saturating_mul(shards as u64);
         let usable_node_bytes = |disk_free_bytes: &Vec<u64>| {
-            let usable_disk_bytes = disk_free_bytes
-                .iter()
-                .map(|free_bytes| bytes_for(min_tolerance.max_shards_per_disk()).min(*free_bytes));
+            let usable_disk_bytes = disk_free_bytes.iter().map(|free_bytes| {
+                bytes_for_shards(min_tolerance.max_shards_per_disk()).min(*free_bytes)
+            });
             usable_disk_bytes
                 .fold(0, u64::saturating_add)
-                .min(bytes_for(min_tolerance.max_shards_per_node()))
+                .min(bytes_for_shards(min_tolerance.max_shards_per_node()))
         };
         free_bytes
             .iter()
             .map(usable_node_bytes)
             .fold(0, u64::saturating_add)
-            >= bytes_for(shape.total_shards())
+            >= bytes_for_shards(shape.total_shards())
     };
     let estimate = node_estimate.shard_bytes.min(disk_estimate.shard_bytes);
-    let shard_bytes =
-        max_satisfying(estimate / shape.total_shards() as u64, fits) * shape.total_shards() as u64;
+    let shard_bytes = max_satisfying(estimate / shape.total_shards() as u64, stripes_fit)
+        * shape.total_shards() as u64;
     FreeCapacity {
         shard_bytes,
-        full_tolerance_bytes: shard_bytes
-            .min(node_estimate.full_tolerance_bytes)
-            .min(disk_estimate.full_tolerance_bytes),
+        bytes_at_full_tolerance: shard_bytes
+            .min(node_estimate.bytes_at_full_tolerance)
+            .min(disk_estimate.bytes_at_full_tolerance),
     }
 }
 
 /// Returns the usable capacity, given the free bytes of each failure domain (node or disk). In the
-/// result, `full_tolerance_bytes` is what fits while stripes tolerate `max_tolerance` failures, and
+/// result, `bytes_at_full_tolerance` is what fits while stripes tolerate `max_tolerance` failures, and
 /// `shard_bytes` is what fits while they tolerate at least `min_tolerance`.
 fn capacity_for_tolerances(
     free_bytes: &[u64],
@@ -101,7 +101,7 @@ fn capacity_for_tolerances(
             .shard_bytes
             .saturating_add(fill_with_stripes(&mut remaining, shape));
         if tolerance_with_even_spread(remaining.len(), shape) >= max_tolerance {
-            free_capacity.full_tolerance_bytes = free_capacity.shard_bytes;
+            free_capacity.bytes_at_full_tolerance = free_capacity.shard_bytes;
         }
         // Remove the failure domains that are now full. With fewer domains than shards, that is the
         // last one. Otherwise `fill_with_stripes` ran until fewer domains than shards had space, so
@@ -144,7 +144,7 @@ fn fill_with_stripes(remaining: &mut [u64], shape: Shape) -> u64 {
                 .min(bytes_per_shard),
         )
     };
-    let fits = |bytes_per_shard: u64, water_level: u64| {
+    let extra_shards_fit = |bytes_per_shard: u64, water_level: u64| {
         remaining
             .iter()
             .map(|free_bytes| extra_shard_bytes(*free_bytes, bytes_per_shard, water_level))
@@ -154,12 +154,12 @@ fn fill_with_stripes(remaining: &mut [u64], shape: Shape) -> u64 {
     let bytes_per_shard_max = (total_free_bytes / shape.total_shards() as u64)
         .min(min_free_bytes.checked_div(base_shards).unwrap_or(u64::MAX));
     let bytes_per_shard = max_satisfying(bytes_per_shard_max, |bytes_per_shard| {
-        fits(bytes_per_shard, 0)
+        extra_shards_fit(bytes_per_shard, 0)
     });
     // The extra shards go to the nodes with the most free space, which evens out the nodes' free
     // space.
     let water_level = max_satisfying(max_free_bytes, |water_level| {
-        fits(bytes_per_shard, water_level)
+        extra_shards_fit(bytes_per_shard, water_level)
     });
     for free_bytes in remaining.iter_mut() {
         let used_bytes = bytes_per_shard
@@ -201,7 +201,10 @@ mod tests {
         let shape = Shape::new(8).unwrap();
         let capacity = super::free_capacity(&[400, 900, 900], shape);
         assert_eq!(
-            (capacity.shard_bytes, shape.data_share(capacity.shard_bytes)),
+            (
+                capacity.shard_bytes,
+                shape.bytes_excluding_parity(capacity.shard_bytes)
+            ),
             (1200, 800)
         );
     }
@@ -215,7 +218,7 @@ mod tests {
             free_capacity(&free_per_node(11, 3)),
             FreeCapacity {
                 shard_bytes: 640 * 14,
-                full_tolerance_bytes: 640 * 14
+                bytes_at_full_tolerance: 640 * 14
             }
         );
         assert_eq!(
@@ -223,7 +226,7 @@ mod tests {
             FreeCapacity::default()
         );
         assert_eq!(
-            free_capacity(&free_per_node(14, 0)).full_tolerance_bytes,
+            free_capacity(&free_per_node(14, 0)).bytes_at_full_tolerance,
             640 * 14
         );
         // Once the small nodes are full, the seven large ones take two shards of each stripe.
@@ -232,12 +235,12 @@ mod tests {
             half_small_capacity,
             FreeCapacity {
                 shard_bytes: 640 * 14 + (3072 - 640) * 7,
-                full_tolerance_bytes: 640 * 14
+                bytes_at_full_tolerance: 640 * 14
             }
         );
         // With more than fourteen nodes, some stripes skip the small ones.
         assert_eq!(
-            free_capacity(&free_per_node(13, 3)).full_tolerance_bytes,
+            free_capacity(&free_per_node(13, 3)).bytes_at_full_tolerance,
             13 * 640 / 11 * 14
         );
         // Three nodes already tolerate no node failure, so the minimum tolerance does not stop
@@ -282,10 +285,10 @@ mod tests {
     /// Writes stripes one at a time over all nodes with free space, emptiest node first. Returns
     /// the number of stripes written.
     fn simulate_fill(free_bytes: &[u64]) -> u64 {
-        let (mut remaining_shard_slots, mut stripe_count) = (free_bytes.to_vec(), 0);
+        let (mut remaining_shard_capacity, mut stripe_count) = (free_bytes.to_vec(), 0);
         loop {
-            remaining_shard_slots.sort_unstable_by(|a, b| b.cmp(a));
-            let node_count = remaining_shard_slots
+            remaining_shard_capacity.sort_unstable_by(|a, b| b.cmp(a));
+            let node_count = remaining_shard_capacity
                 .iter()
                 .filter(|free_bytes| **free_bytes > 0)
                 .count();
@@ -296,8 +299,8 @@ mod tests {
                 return stripe_count;
             }
             (0..TOTAL_SHARDS).for_each(|shard| {
-                remaining_shard_slots[shard % node_count] =
-                    remaining_shard_slots[shard % node_count].saturating_sub(1);
+                remaining_shard_capacity[shard % node_count] =
+                    remaining_shard_capacity[shard % node_count].saturating_sub(1);
             });
             stripe_count += 1;
         }

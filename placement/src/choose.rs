@@ -4,8 +4,8 @@
 //! Nothing here blocks or does I/O. The cluster map determines which disks are usable, and the
 //! caller excludes disks that have just failed.
 
+use crate::hash_numbers;
 use crate::map::{ClusterMap, Disk, DiskState, NodeState, PlacementGroup};
-use crate::mix;
 use crate::spread::Crowding;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,7 +30,7 @@ impl ClusterMap {
         };
         let mut best_group = None;
         for attempt in 0..GROUP_SAMPLES_MAX {
-            let group_index = mix(&[seed, attempt]).checked_rem(group_count)?;
+            let group_index = hash_numbers(&[seed, attempt]).checked_rem(group_count)?;
             let usable_count = self
                 .groups
                 .get(group_index as usize)
@@ -85,7 +85,7 @@ impl ClusterMap {
             .collect()
     }
 
-    /// Chooses a substitute disk for each shard in `absent_shards`, given that the stripe's other
+    /// Chooses a substitute disk for each shard in `shards_to_place`, given that the stripe's other
     /// shards are on `other_disks`. Each shard goes to the available disk that spreads the stripe
     /// most evenly: over nodes first, then racks, then disks. Ties are broken at random, in
     /// proportion to the disk's weight times its `free_fraction`, which is a relative measure of
@@ -94,10 +94,10 @@ impl ClusterMap {
     /// A disk for which `free_fraction` returns 0 is never chosen. Returns `None` if no disk is
     /// available. `other_disks` may also include disks on which a shard may or may not have been
     /// stored, so that their nodes are avoided too.
-    pub fn substitutes(
+    pub fn choose_substitutes(
         &self,
         other_disks: &[DiskId],
-        absent_shards: &[ShardIndex],
+        shards_to_place: &[ShardIndex],
         free_fraction: impl Fn(DiskId) -> u64,
         seed: u64,
     ) -> Option<Vec<(ShardIndex, DiskId)>> {
@@ -122,13 +122,13 @@ impl ClusterMap {
             .iter()
             .filter_map(|disk_id| locate_disk(*disk_id, self.disks.get(disk_id)?));
         let mut used_locations: Vec<Location<'_>> = used_locations.collect();
-        absent_shards
+        shards_to_place
             .iter()
             .map(|&index| {
                 let chosen_location = pick_least_crowded(
                     &weighted_locations,
                     &used_locations,
-                    mix(&[seed, index.get() as u64]),
+                    hash_numbers(&[seed, index.get() as u64]),
                 )?;
                 used_locations.push(chosen_location);
                 Some((index, chosen_location.disk))
@@ -148,7 +148,7 @@ struct Location<'a> {
 impl Location<'_> {
     /// Counts the stripe's shards on this location's node, rack and disk. A stripe has few shards,
     /// so scanning them is cheaper than keeping a counter for every disk in the map.
-    fn crowding(&self, used_locations: &[Location<'_>]) -> Crowding {
+    fn count_colocated_shards(&self, used_locations: &[Location<'_>]) -> Crowding {
         let same_rack_locations = used_locations
             .iter()
             .filter(|other| other.rack == self.rack);
@@ -176,7 +176,7 @@ fn pick_least_crowded<'a>(
     let mut tied_candidates: Vec<(Location<'a>, u64)> = Vec::new();
     let mut min_crowding = None;
     for &(location, selection_weight) in weighted_locations {
-        let crowding = location.crowding(used_locations);
+        let crowding = location.count_colocated_shards(used_locations);
         if min_crowding.is_some_and(|min_crowding| crowding > min_crowding) {
             continue;
         }

@@ -5,8 +5,8 @@
 //! after a metadata restore. A checksum therefore detects a delta that was applied to the wrong
 //! map.
 
+use crate::hash_numbers;
 use crate::map::{ClusterMap, Disk, Node, PlacementGroup, Slot};
-use crate::mix;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tenfour_types::limits::TOTAL_SHARDS;
@@ -181,7 +181,7 @@ fn checksum(map: &ClusterMap) -> u64 {
         .iter()
         .chain([&last_word])
         .map(|word| u64::from_le_bytes(*word));
-    words.fold(bytes.len() as u64, |hash, word| mix(&[hash, word]))
+    words.fold(bytes.len() as u64, |hash, word| hash_numbers(&[hash, word]))
 }
 
 #[cfg(test)]

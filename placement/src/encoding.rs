@@ -24,7 +24,7 @@ impl Serialize for ClusterMap {
             nodes,
             disks,
             groups,
-            node_losses,
+            target_node_tolerance: node_losses,
         } = self;
         if *node_losses == 0 && *epoch != EXTENDED_FORMAT_MARKER {
             (epoch, nodes, disks, groups).serialize(serializer)
@@ -69,7 +69,7 @@ impl<'de> Visitor<'de> for MapVisitor {
             nodes: next_value(&mut values)?,
             disks: next_value(&mut values)?,
             groups: next_value(&mut values)?,
-            node_losses,
+            target_node_tolerance: node_losses,
         })
     }
 }

@@ -34,7 +34,7 @@ pub fn map(bytes: &[u8]) -> bool {
 }
 
 fn exercise_queries(map: &ClusterMap, seed: u64) {
-    assert!(map.groups_at_full_width() <= map.groups.len());
+    assert!(map.healthy_group_count() <= map.groups.len());
     let Some(group) = map.choose_group(seed) else {
         return assert!(map.groups.is_empty());
     };
@@ -48,7 +48,7 @@ fn exercise_queries(map: &ClusterMap, seed: u64) {
         .collect();
     for absent_shards in [&all_shards[..1], &all_shards[3..7], &all_shards[..]] {
         for (index, disk) in map
-            .substitutes(&group_disks, absent_shards, |_| 1, seed)
+            .choose_substitutes(&group_disks, absent_shards, |_| 1, seed)
             .into_iter()
             .flatten()
         {
@@ -57,7 +57,9 @@ fn exercise_queries(map: &ClusterMap, seed: u64) {
     }
     for group in [group, PlacementGroupId(u32::MAX)] {
         let row = stripe(map, group);
-        let override_holders = map.holders(&row, all_shards[13]).collect::<Vec<_>>();
+        let override_holders = map
+            .shard_locations(&row, all_shards[13])
+            .collect::<Vec<_>>();
         assert_eq!(override_holders, [row.overrides[0].disk]);
         let slot = map
             .placement_group(group)
@@ -65,10 +67,13 @@ fn exercise_queries(map: &ClusterMap, seed: u64) {
         let slot_disks = slot
             .into_iter()
             .flat_map(|slot| std::iter::once(&slot.disk).chain(&slot.sources));
-        assert_eq!(map.holders(&row, all_shards[0]).count(), slot_disks.count());
+        assert_eq!(
+            map.shard_locations(&row, all_shards[0]).count(),
+            slot_disks.count()
+        );
         let redundancy = map.redundancy(&row);
         assert!(
-            redundancy.missing <= all_shards.len()
+            redundancy.missing_count <= all_shards.len()
                 && redundancy.misplaced_count == row.overrides.len()
         );
     }
@@ -115,7 +120,7 @@ fn check_replan(map: &ClusterMap) {
             .get(id)
             .is_some_and(|disk| disk.state == crate::DiskState::Up)
     };
-    let refill_moves = crate::diff(&map.groups, &crate::refill(&map.groups, map));
+    let refill_moves = crate::diff(&map.groups, &crate::reassign_lost_slots(&map.groups, map));
     assert!(
         refill_moves
             .iter()
@@ -124,7 +129,7 @@ fn check_replan(map: &ClusterMap) {
     );
     let pending_moves = crate::next_moves(map, 5);
     assert!(
-        pending_moves.remaining == moves.len()
+        pending_moves.unstarted_count == moves.len()
             && pending_moves
                 .next
                 .iter()

@@ -8,7 +8,7 @@
 //!
 //! Two kinds of change need no planning, because their destinations are already known: the
 //! replacement of a node ([`replace_node`]), and the return of a node that was marked out
-//! ([`return_slots`]).
+//! ([`move_slots_back_to_node`]).
 //!
 //! Invariants:
 //!
@@ -32,21 +32,21 @@ const CONCURRENT_MOVES_MIN: usize = 256;
 /// By default, the number of slots that may be moving at once is the total number of slots divided
 /// by this.
 const CONCURRENT_MOVES_DIVISOR: usize = 32;
-/// `extra_moves` returns about as many moves as the concurrency limit divided by this.
+/// `moves_beyond_limit` returns about as many moves as the concurrency limit divided by this.
 const EXTRA_MOVES_DIVISOR: usize = 8;
 
 /// The moves still needed to balance the map.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PendingMoves {
     /// Number of moves not yet started, including those in `next`.
-    pub remaining: usize,
+    pub unstarted_count: usize,
     /// The moves to start now.
     pub next: Vec<Move>,
 }
 
 impl ClusterMap {
     /// Returns the number of slots that are being moved or rebuilt.
-    pub fn slots_moving(&self) -> usize {
+    pub fn moving_slot_count(&self) -> usize {
         self.groups
             .iter()
             .flat_map(|placement_group| &placement_group.slots)
@@ -65,7 +65,7 @@ impl ClusterMap {
 pub fn next_moves(map: &ClusterMap, max_concurrent: usize) -> PendingMoves {
     select_moves(
         map,
-        max_concurrent.saturating_sub(map.slots_moving()),
+        max_concurrent.saturating_sub(map.moving_slot_count()),
         |_| true,
     )
 }
@@ -73,7 +73,7 @@ pub fn next_moves(map: &ClusterMap, max_concurrent: usize) -> PendingMoves {
 /// Returns a few moves beyond the concurrency limit, so that rebalancing continues when moves in
 /// progress are stuck on full disks or unreadable stripes. To bound the total, a disk receives
 /// extra moves only while its number of incoming slots is below `max_concurrent / 2 / disk count`.
-pub fn extra_moves(map: &ClusterMap, max_concurrent: usize) -> PendingMoves {
+pub fn moves_beyond_limit(map: &ClusterMap, max_concurrent: usize) -> PendingMoves {
     let mut incoming_slots: BTreeMap<DiskId, usize> = BTreeMap::new();
     let moving_slots = map
         .groups
@@ -93,7 +93,7 @@ pub fn extra_moves(map: &ClusterMap, max_concurrent: usize) -> PendingMoves {
 fn select_moves(
     map: &ClusterMap,
     mut move_budget: usize,
-    accepts_shards: impl Fn(DiskId) -> bool,
+    is_allowed_destination: impl Fn(DiskId) -> bool,
 ) -> PendingMoves {
     let moves = diff(&map.groups, &rebalance(&map.groups, map));
     let remaining = moves.len();
@@ -105,11 +105,11 @@ fn select_moves(
             .push(slot_move);
     }
     let is_ready = |slot_move: &Move| {
-        let is_repaired = map
-            .placement_group(slot_move.group)
-            .is_some_and(|placement_group| {
-                placement_group.slot(slot_move.index).sources.is_empty()
-            });
+        let is_previous_move_complete =
+            map.placement_group(slot_move.group)
+                .is_some_and(|placement_group| {
+                    placement_group.slot(slot_move.index).sources.is_empty()
+                });
         // Moving a slot off an unusable disk means reconstructing each shard from up to ten others
         // instead of copying it. That cost is justified if the disk is being removed, but not just
         // to improve balance.
@@ -117,8 +117,8 @@ fn select_moves(
             .disks
             .get(&slot_move.from)
             .is_none_or(|disk| disk.state != DiskState::Up);
-        is_repaired
-            && accepts_shards(slot_move.to)
+        is_previous_move_complete
+            && is_allowed_destination(slot_move.to)
             && map.is_usable(slot_move.to)
             && (is_source_being_removed || map.is_usable(slot_move.from))
     };
@@ -145,7 +145,7 @@ fn select_moves(
         next_batch.extend(moves);
     }
     PendingMoves {
-        remaining,
+        unstarted_count: remaining,
         next: next_batch,
     }
 }
@@ -200,7 +200,7 @@ pub fn replace_node(map: &ClusterMap, old_node: NodeId, new_node: NodeId) -> Vec
 /// Returns the placement groups after a node that was marked out comes back with its shards. A slot
 /// that moved off the node, but has not been rebuilt elsewhere yet, is moved back. The slot stays
 /// where it is if moving it back would spread its group over fewer failure domains.
-pub fn return_slots(map: &ClusterMap, node: NodeId) -> Vec<PlacementGroup> {
+pub fn move_slots_back_to_node(map: &ClusterMap, node: NodeId) -> Vec<PlacementGroup> {
     let domains = FailureDomains::for_eligible_disks(map);
     let is_on_node = |id: &_| {
         map.disks
@@ -220,25 +220,27 @@ pub fn return_slots(map: &ClusterMap, node: NodeId) -> Vec<PlacementGroup> {
         group
             .slots
             .iter()
-            .filter_map(|slot| domains.find(slot.disk))
+            .filter_map(|slot| domains.disk_index_of(slot.disk))
             .for_each(|disk_index| counts.add(disk_index));
         for slot in &mut group.slots {
             let Some(original_disk) = slot.sources.iter().copied().find(is_on_node) else {
                 continue;
             };
-            let (Some(current_index), Some(original_index)) =
-                (domains.find(slot.disk), domains.find(original_disk))
-            else {
+            let (Some(current_index), Some(original_index)) = (
+                domains.disk_index_of(slot.disk),
+                domains.disk_index_of(original_disk),
+            ) else {
                 continue;
             };
             counts.remove(current_index);
-            let should_return = counts.crowding(original_index) <= counts.crowding(current_index);
-            counts.add(if should_return {
+            let should_move_back =
+                counts.crowding(original_index) <= counts.crowding(current_index);
+            counts.add(if should_move_back {
                 original_index
             } else {
                 current_index
             });
-            if should_return {
+            if should_move_back {
                 *slot = slot_after_move(slot, original_disk, map);
             }
         }

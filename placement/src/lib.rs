@@ -7,8 +7,8 @@
 //! of the group's stripes. This crate computes the initial rows ([`plan`]). It updates the rows
 //! when disks are lost ([`refill`]), and when disks are added or removed ([`rebalance`], or step by
 //! step with [`next_moves`]). It also chooses the placement group for a new stripe
-//! ([`ClusterMap::choose_group`]), substitutes for unavailable disks ([`ClusterMap::substitutes`]),
-//! and the disks from which to read a shard ([`ClusterMap::holders`]). Map changes are sent as
+//! ([`ClusterMap::choose_group`]), substitutes for unavailable disks ([`ClusterMap::choose_substitutes`]),
+//! and the disks from which to read a shard ([`ClusterMap::shard_locations`]). Map changes are sent as
 //! [`MapDelta`]s. A small cluster writes *shortened* stripes, which have fewer than 10 data shards
 //! ([`ClusterMap::shape`]). A shortened stripe uses only some of its row's slots; the shards that
 //! it does not store are *omitted*.
@@ -43,26 +43,28 @@ mod tolerance;
 pub use capacity::{FreeCapacity, free_capacity, free_capacity_by_disk};
 pub use count::{default_group_count, group_count_max, recommended_group_count};
 pub use difference::{DeltaError, MapDelta};
-pub use growth::{PendingMoves, extra_moves, next_moves, replace_node, return_slots};
+pub use growth::{
+    PendingMoves, move_slots_back_to_node, moves_beyond_limit, next_moves, replace_node,
+};
 pub use map::{ClusterMap, Disk, DiskState, Node, NodeState, PlacementGroup, Slot};
 pub use moves::{Move, diff};
-pub use plan::{plan, rebalance, refill};
+pub use plan::{plan, reassign_lost_slots, rebalance};
 pub use redundancy::{Redundancy, min_node_tolerance, node_tolerance, tolerance_with_even_spread};
 pub use shape::{NODE_LOSSES_DEFAULT, NODE_LOSSES_MAX, widest_shape};
 pub use tolerance::Tolerance;
 
 /// Hashes a few numbers with the `SplitMix64` finalizer. The result is the same on every machine.
-pub(crate) fn mix(numbers: &[u64]) -> u64 {
+pub(crate) fn hash_numbers(numbers: &[u64]) -> u64 {
     numbers
         .iter()
         .fold(0x9e37_79b9_7f4a_7c15, |state, &number| {
-            mix_in(state, number)
+            hash_combine(state, number)
         })
 }
 
 /// Mixes one more number into a hash. For a given `state`, different numbers give different
 /// results.
-pub(crate) fn mix_in(state: u64, number: u64) -> u64 {
+pub(crate) fn hash_combine(state: u64, number: u64) -> u64 {
     let mut hash = (state ^ number).wrapping_add(0x9e37_79b9_7f4a_7c15);
     hash = (hash ^ (hash >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     hash = (hash ^ (hash >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

@@ -20,7 +20,7 @@ pub struct ClusterMap {
     pub groups: Vec<PlacementGroup>,
     /// The number of node losses that new stripes should survive. A small cluster shortens its
     /// stripes to reach this number. Always 0 below feature level 4, where every stripe is 10+4.
-    pub node_losses: u8,
+    pub target_node_tolerance: u8,
 }
 
 impl Wire for ClusterMap {
@@ -157,7 +157,11 @@ impl ClusterMap {
     /// is one, otherwise the slot's current disk followed by its previous disks. The disks may be
     /// unusable; poisoned disks come last. Returns no disks for a shard that a shortened stripe
     /// omits.
-    pub fn holders(&self, row: &StripeRow, index: ShardIndex) -> impl Iterator<Item = DiskId> {
+    pub fn shard_locations(
+        &self,
+        row: &StripeRow,
+        index: ShardIndex,
+    ) -> impl Iterator<Item = DiskId> {
         let override_disk = row.override_for(index);
         let slot = if override_disk.is_none() && row.shape().stores(index) {
             self.placement_group(row.group)
@@ -177,7 +181,7 @@ impl ClusterMap {
 
     /// Returns a shard's home: the disk of its slot, ignoring overrides. Returns `None` for a shard
     /// that a shortened stripe omits.
-    pub fn home(&self, row: &StripeRow, index: ShardIndex) -> Option<DiskId> {
+    pub fn home_disk_of(&self, row: &StripeRow, index: ShardIndex) -> Option<DiskId> {
         self.placement_group(row.group)
             .filter(|_| row.shape().stores(index))
             .map(|group| group.slot(index).disk)
@@ -205,7 +209,7 @@ impl ClusterMap {
 
     /// Returns the number of healthy placement groups: those in which all 14 disks are usable and
     /// no slot is moving.
-    pub fn groups_at_full_width(&self) -> usize {
+    pub fn healthy_group_count(&self) -> usize {
         let is_healthy = |group: &&PlacementGroup| {
             group
                 .slots
@@ -254,7 +258,7 @@ mod tests {
             groups: vec![PlacementGroup {
                 slots: std::array::from_fn(make_slot),
             }],
-            node_losses: 0,
+            target_node_tolerance: 0,
         }
     }
 
@@ -282,7 +286,7 @@ mod tests {
         map.groups[0].slots[2].sources = vec![DiskId(14), DiskId(9)];
         let shard_2 = ShardIndex::new(2).unwrap();
         let holders = |map: &ClusterMap, stripe: &StripeRow| {
-            map.holders(stripe, shard_2)
+            map.shard_locations(stripe, shard_2)
                 .map(|disk| disk.0)
                 .collect::<Vec<_>>()
         };
@@ -353,15 +357,15 @@ mod tests {
     #[test]
     fn group_is_healthy_only_with_usable_disks_and_no_moving_slots() {
         let mut map = map();
-        assert_eq!(map.groups_at_full_width(), 1);
+        assert_eq!(map.healthy_group_count(), 1);
         map.groups[0].slots[0].sources = vec![DiskId(14)];
-        assert_eq!(map.groups_at_full_width(), 0);
+        assert_eq!(map.healthy_group_count(), 0);
         map.groups[0].slots[0].sources.clear();
         map.nodes.get_mut(&NodeId(13)).unwrap().state = NodeState::Down;
-        assert_eq!(map.groups_at_full_width(), 0);
+        assert_eq!(map.healthy_group_count(), 0);
         map.nodes.get_mut(&NodeId(13)).unwrap().state = NodeState::Up;
         map.disks.get_mut(&DiskId(4)).unwrap().state = DiskState::Poisoned;
-        assert_eq!(map.groups_at_full_width(), 0);
+        assert_eq!(map.healthy_group_count(), 0);
         assert!(!map.is_usable(DiskId(99)), "an unknown disk is unusable");
     }
 

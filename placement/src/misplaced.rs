@@ -24,7 +24,7 @@ impl ClusterMap {
         }
         let home_nodes = row
             .shards()
-            .filter_map(|index| self.node_of(self.home(row, index)?));
+            .filter_map(|index| self.node_of(self.home_disk_of(row, index)?));
         let home_tolerance = node_tolerance(home_nodes, row.shape());
         // A shortened stripe may by chance tolerate more node losses than any placement group can.
         // Without the second comparison, its shards would never return to their home disks.
@@ -46,7 +46,7 @@ impl ClusterMap {
         accepts_shards: impl Fn(DiskId) -> bool,
     ) -> bool {
         let can_return_home = |shard_override: &Override| {
-            self.home(row, shard_override.index)
+            self.home_disk_of(row, shard_override.index)
                 .is_some_and(|home_disk| self.is_usable(home_disk) && accepts_shards(home_disk))
                 && !self.should_stay_misplaced(row, shard_override.index)
         };
@@ -55,7 +55,7 @@ impl ClusterMap {
         }
         let tolerance_after_repair = |is_repaired: &dyn Fn(ShardIndex) -> bool| {
             let holder = |index| match row.override_for(index) {
-                None if is_repaired(index) => self.home(row, index),
+                None if is_repaired(index) => self.home_disk_of(row, index),
                 Some(override_disk) => Some(override_disk),
                 None => self.guaranteed_holder(self.placement_group(row.group)?.slot(index)),
             };
@@ -74,28 +74,28 @@ impl ClusterMap {
     /// Returns new disks for misplaced shards that cannot return to their home disks. The result is
     /// empty unless the moves reduce the stripe's number of missing shards, or let the stripe
     /// survive more node losses. It is deterministic for a given map and `has_space`.
-    pub fn respread_misplaced(
+    pub fn plan_misplaced_shard_moves(
         &self,
         row: &StripeRow,
         has_space: impl Fn(DiskId) -> bool,
     ) -> Vec<(ShardIndex, DiskId)> {
         let redundancy_before = self.redundancy(row);
-        let is_movable = |shard_override: &&Override| {
+        let cannot_return_home = |shard_override: &&Override| {
             !self
-                .home(row, shard_override.index)
+                .home_disk_of(row, shard_override.index)
                 .is_some_and(|home_disk| self.accepts_shards(home_disk) && has_space(home_disk))
         };
         let movable_shards: Vec<ShardIndex> = row
             .overrides
             .iter()
-            .filter(is_movable)
+            .filter(cannot_return_home)
             .map(|shard_override| shard_override.index)
             .collect();
         let mut row = row.clone();
         let mut moves = BTreeMap::new();
         for _ in 0..TOTAL_SHARDS {
             let Some((index, destination)) =
-                self.next_respread_move(&row, &movable_shards, &has_space)
+                self.next_misplaced_shard_move(&row, &movable_shards, &has_space)
             else {
                 break;
             };
@@ -106,7 +106,7 @@ impl ClusterMap {
                 .for_each(|shard_override| shard_override.disk = destination);
         }
         let redundancy_after = self.redundancy(&row);
-        let improves_redundancy = redundancy_after.missing < redundancy_before.missing
+        let improves_redundancy = redundancy_after.missing_count < redundancy_before.missing_count
             || redundancy_after.node_tolerance > redundancy_before.node_tolerance;
         if improves_redundancy {
             moves.into_iter().collect()
@@ -129,14 +129,14 @@ impl ClusterMap {
 
     /// Picks the next move. A shard on a lost disk moves first, to any disk. Otherwise a shard
     /// moves from the node with the most shards of this stripe to a node with at least two fewer.
-    fn next_respread_move(
+    fn next_misplaced_shard_move(
         &self,
         row: &StripeRow,
         movable_shards: &[ShardIndex],
         has_space: impl Fn(DiskId) -> bool,
     ) -> Option<(ShardIndex, DiskId)> {
         let holder = |index| {
-            self.holders(row, index)
+            self.shard_locations(row, index)
                 .next()
                 .filter(|disk| !self.needs_rebuild(*disk))
         };
@@ -165,7 +165,7 @@ impl ClusterMap {
             .collect();
         let free_fraction = |disk| u64::from(has_space(disk));
         let (_, destination) = self
-            .substitutes(&other_disks, &[index], free_fraction, row.id.counter)?
+            .choose_substitutes(&other_disks, &[index], free_fraction, row.id.counter)?
             .first()
             .copied()?;
         let shards_on_destination = self
@@ -229,7 +229,7 @@ mod tests {
         row.overrides = ShardIndex::all()
             .map(make_override)
             .filter(|shard_override| {
-                map.home(&row, shard_override.index) != Some(shard_override.disk)
+                map.home_disk_of(&row, shard_override.index) != Some(shard_override.disk)
             })
             .collect();
         row
@@ -244,7 +244,7 @@ mod tests {
         assert_eq!(map.redundancy(&concentrated_stripe).node_tolerance, Some(0));
         let respread = |map: &ClusterMap, has_space: &dyn Fn(DiskId) -> bool| {
             let mut row = concentrated_stripe.clone();
-            let moves = map.respread_misplaced(&row, has_space);
+            let moves = map.plan_misplaced_shard_moves(&row, has_space);
             for (index, destination) in &moves {
                 assert!(has_space(*destination));
                 let mut overrides = row.overrides.iter_mut();
@@ -294,8 +294,9 @@ mod tests {
             index,
             disk: DiskId(15),
         }];
-        let home_disk = map.home(&row, index).unwrap();
-        let respread = |map: &ClusterMap| map.respread_misplaced(&row, |disk| disk != home_disk);
+        let home_disk = map.home_disk_of(&row, index).unwrap();
+        let respread =
+            |map: &ClusterMap| map.plan_misplaced_shard_moves(&row, |disk| disk != home_disk);
         assert_eq!(respread(&map), []);
         map.nodes.get_mut(&NodeId(15)).unwrap().state = NodeState::Down;
         assert_eq!(
@@ -312,13 +313,13 @@ mod tests {
                 "{moves:?}"
             );
             assert_eq!(
-                map.respread_misplaced(&row, |_| true),
+                map.plan_misplaced_shard_moves(&row, |_| true),
                 [],
                 "a shard that can return home should not move elsewhere"
             );
             // The shard also moves when only one disk has space.
             assert_eq!(
-                map.respread_misplaced(&row, |disk| disk == DiskId(16)),
+                map.plan_misplaced_shard_moves(&row, |disk| disk == DiskId(16)),
                 [(index, DiskId(16))]
             );
         }
@@ -343,7 +344,7 @@ mod tests {
     /// Scenario: a node fails while stripes are being written, and rejoins in another rack.
     /// Rebalancing then moves one slot of each placement group.
     #[test]
-    fn slot_move_is_incomplete_while_it_reduces_tolerance() {
+    fn slot_move_waits_if_completing_it_reduces_tolerance() {
         let mut map = ClusterMap::default();
         add_nodes(&mut map, 1..=4);
         let set_rack = |map: &mut ClusterMap, node: u32, rack: &str| {
@@ -376,17 +377,17 @@ mod tests {
             let is_on_node_1 = |index: &ShardIndex| {
                 [&old_map, &map]
                     .iter()
-                    .all(|map| map.home(&stripe_at_home, *index) == Some(DiskId(1)))
+                    .all(|map| map.home_disk_of(&stripe_at_home, *index) == Some(DiskId(1)))
             };
             let index = ShardIndex::all().find(is_on_node_1).unwrap();
             // The stripe's other shards were stored on their home disks, before the node failed.
             let other_indexes = ShardIndex::all().filter(|other| *other != index);
             let other_disks: Vec<DiskId> = other_indexes
-                .filter_map(|other| old_map.home(&stripe_at_home, other))
+                .filter_map(|other| old_map.home_disk_of(&stripe_at_home, other))
                 .collect();
             let free_fraction = |disk| u64::from(disk != DiskId(1));
             let (_, disk) = old_map
-                .substitutes(&other_disks, &[index], free_fraction, 7)
+                .choose_substitutes(&other_disks, &[index], free_fraction, 7)
                 .unwrap()[0];
             let row = StripeRow {
                 overrides: vec![Override { index, disk }],

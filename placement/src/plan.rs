@@ -22,9 +22,9 @@
 //! over balancing the load. Movement is minimal: a slot keeps its shard index, and keeps its disk
 //! unless one of these steps needs to change it.
 
+use crate::hash_numbers;
 use crate::map::{ClusterMap, PlacementGroup, Slot};
-use crate::mix;
-use crate::ranking::Ranking;
+use crate::ranking::DiskRanking;
 use crate::spread::{Crowding, FailureDomains, ShardCounts};
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -53,7 +53,7 @@ pub fn plan(map: &ClusterMap, group_count: usize) -> Vec<PlacementGroup> {
     if domains.disks.is_empty() {
         return Vec::new();
     }
-    let table = Table::solve(
+    let table = PlacementTable::solve(
         &domains,
         vec![[VACANT_SLOT; TOTAL_SHARDS]; group_count],
         vec![[true; TOTAL_SHARDS]; group_count],
@@ -88,7 +88,7 @@ pub fn rebalance(old_groups: &[PlacementGroup], map: &ClusterMap) -> Vec<Placeme
     }
     let index_of_slot_disk = |slot: &Slot| {
         domains
-            .find(slot.disk)
+            .disk_index_of(slot.disk)
             .map_or(VACANT_SLOT, |disk_index| disk_index as u32)
     };
     let rows = old_groups
@@ -104,9 +104,9 @@ pub fn rebalance(old_groups: &[PlacementGroup], map: &ClusterMap) -> Vec<Placeme
                 .map(|slot| slot.sources.len() < MOVABLE_SLOT_SOURCES_MAX)
         })
         .collect();
-    apply_table(
+    groups_from_table(
         old_groups,
-        &Table::solve(&domains, rows, movable, map.shape()),
+        &PlacementTable::solve(&domains, rows, movable, map.shape()),
         map,
     )
 }
@@ -116,34 +116,34 @@ pub fn rebalance(old_groups: &[PlacementGroup], map: &ClusterMap) -> Vec<Placeme
 /// widely spread. Rebalancing follows later, step by step ([`crate::next_moves`]).
 ///
 /// If there is no eligible disk, the groups are unchanged.
-pub fn refill(old_groups: &[PlacementGroup], map: &ClusterMap) -> Vec<PlacementGroup> {
+pub fn reassign_lost_slots(old_groups: &[PlacementGroup], map: &ClusterMap) -> Vec<PlacementGroup> {
     let domains = FailureDomains::for_in_service_disks(map);
-    if !domains.disks.iter().any(|disk| disk.is_open) {
+    if !domains.disks.iter().any(|disk| disk.accepts_new_slots) {
         return old_groups.to_vec();
     }
     let index_of_slot_disk = |slot: &Slot| {
         domains
-            .find(slot.disk)
+            .disk_index_of(slot.disk)
             .map_or(VACANT_SLOT, |disk_index| disk_index as u32)
     };
     let rows = old_groups
         .iter()
         .map(|group| group.slots.each_ref().map(index_of_slot_disk))
         .collect();
-    let mut table = Table::new(&domains, rows, Vec::new());
+    let mut table = PlacementTable::new(&domains, rows, Vec::new());
     table.fill();
     let shape = map.shape();
     for group_index in 0..old_groups.len() {
         if table.rows[group_index] != table.initial_rows[group_index] {
-            table.arrange(group_index, shape);
+            table.arrange_for_shortened_stripes(group_index, shape);
         }
     }
-    apply_table(old_groups, &table, map)
+    groups_from_table(old_groups, &table, map)
 }
 
-fn apply_table(
+fn groups_from_table(
     old_groups: &[PlacementGroup],
-    table: &Table<'_>,
+    table: &PlacementTable<'_>,
     map: &ClusterMap,
 ) -> Vec<PlacementGroup> {
     let updated_group = |(old_group, row): (&PlacementGroup, &[u32; TOTAL_SHARDS])| {
@@ -182,13 +182,13 @@ pub(crate) fn slot_after_move(old_slot: &Slot, disk: DiskId, map: &ClusterMap) -
 
 /// A placement table under construction, with one row per placement group. Disks are represented by
 /// their indexes in `domains.disks`.
-struct Table<'a> {
+struct PlacementTable<'a> {
     domains: &'a FailureDomains,
     rows: Vec<[u32; TOTAL_SHARDS]>,
     /// The rows before planning. Used to recognize slots that this plan already moves, which can be
     /// reassigned at no extra cost.
     initial_rows: Vec<[u32; TOTAL_SHARDS]>,
-    movable: Vec<[bool; TOTAL_SHARDS]>,
+    may_move_for_balance: Vec<[bool; TOTAL_SHARDS]>,
     /// Number of slots per disk.
     slot_counts: Vec<u64>,
 }
@@ -196,7 +196,7 @@ struct Table<'a> {
 /// Locates a slot in the table: the row, and the position within the row.
 type SlotPosition = (usize, usize);
 
-impl<'a> Table<'a> {
+impl<'a> PlacementTable<'a> {
     fn solve(
         domains: &'a FailureDomains,
         rows: Vec<[u32; TOTAL_SHARDS]>,
@@ -207,7 +207,8 @@ impl<'a> Table<'a> {
         table.fill();
         table.widen_rows();
         table.balance_load();
-        (0..table.rows.len()).for_each(|group_index| table.arrange(group_index, shape));
+        (0..table.rows.len())
+            .for_each(|group_index| table.arrange_for_shortened_stripes(group_index, shape));
         table
     }
 
@@ -228,20 +229,20 @@ impl<'a> Table<'a> {
             domains,
             initial_rows: rows.clone(),
             rows,
-            movable: movable_slots,
+            may_move_for_balance: movable_slots,
             slot_counts,
         }
     }
 
     fn fill(&mut self) {
-        let mut ranking = Ranking::new(self.domains, &self.slot_counts);
+        let mut ranking = DiskRanking::new(self.domains, &self.slot_counts);
         let mut counts = ShardCounts::new(self.domains);
         for group_index in 0..self.rows.len() {
             if !self.rows[group_index].contains(&VACANT_SLOT) {
                 continue;
             }
             self.add_row_counts(group_index, &mut counts);
-            ranking.draw_candidates(group_index);
+            ranking.select_candidates(group_index);
             for position in 0..TOTAL_SHARDS {
                 if self.rows[group_index][position] == VACANT_SLOT {
                     let disk = ranking
@@ -262,7 +263,7 @@ impl<'a> Table<'a> {
         let with_draw = |disk: usize| {
             (
                 disk,
-                mix(&[group_index as u64, u64::from(self.domains.disks[disk].id.0)]),
+                hash_numbers(&[group_index as u64, u64::from(self.domains.disks[disk].id.0)]),
             )
         };
         let by_load_then_draw = |&(a, draw_a): &(usize, u64), &(b, draw_b): &(usize, u64)| {
@@ -310,7 +311,7 @@ impl<'a> Table<'a> {
             Some((
                 position,
                 current_disk,
-                (gain, self.is_moving((group_index, position))),
+                (gain, self.is_moved_by_this_plan((group_index, position))),
             ))
         };
         let (position, current_disk, _) = (0..TOTAL_SHARDS).filter_map(evaluate_move).max_by(
@@ -331,7 +332,7 @@ impl<'a> Table<'a> {
     /// so its width and the disks' loads do not change. Among equally good swaps, prefers slots
     /// that are already moving, and especially a used slot that is already moving, because only
     /// moves of used slots copy data.
-    fn arrange(&mut self, group_index: usize, shape: Shape) {
+    fn arrange_for_shortened_stripes(&mut self, group_index: usize, shape: Shape) {
         if shape == Shape::FULL {
             return;
         }
@@ -341,7 +342,7 @@ impl<'a> Table<'a> {
             .for_each(|position| counts.add(self.rows[group_index][position] as usize));
         loop {
             let row = self.rows[group_index].map(|disk_index| disk_index as usize);
-            let is_open = |position: &usize| self.domains.disks[row[*position]].is_open;
+            let is_open = |position: &usize| self.domains.disks[row[*position]].accepts_new_slots;
             let mut swaps = Vec::new();
             for stored_position in stored_positions().filter(is_open) {
                 counts.remove(row[stored_position]);
@@ -351,7 +352,7 @@ impl<'a> Table<'a> {
                         counts.crowding(row[omitted_position]),
                     );
                     let are_moving = [stored_position, omitted_position]
-                        .map(|position| self.is_moving((group_index, position)));
+                        .map(|position| self.is_moved_by_this_plan((group_index, position)));
                     swaps.push((gain, are_moving, stored_position, omitted_position));
                 }
                 counts.add(row[stored_position]);
@@ -370,7 +371,7 @@ impl<'a> Table<'a> {
 
     fn balance_load(&mut self) {
         let most_loaded_disk = self.most_loaded_disk(&vec![false; self.slot_counts.len()]);
-        if !most_loaded_disk.is_some_and(|source| self.can_unload(source)) {
+        if !most_loaded_disk.is_some_and(|source| self.can_give_up_slot(source)) {
             return;
         }
         let mut slots_by_disk = vec![BTreeSet::new(); self.slot_counts.len()];
@@ -380,17 +381,17 @@ impl<'a> Table<'a> {
             }
         }
         for _ in 0..BALANCE_ROUNDS_MAX {
-            let mut stuck_disks = vec![false; self.slot_counts.len()];
+            let mut is_disk_stuck = vec![false; self.slot_counts.len()];
             let mut any_moved = false;
-            while let Some(source) = self.most_loaded_disk(&stuck_disks) {
-                if !self.can_unload(source) {
+            while let Some(source) = self.most_loaded_disk(&is_disk_stuck) {
+                if !self.can_give_up_slot(source) {
                     // If the most loaded disk cannot give up a slot, neither can any less loaded
                     // disk.
-                    stuck_disks[source] = true;
+                    is_disk_stuck[source] = true;
                     break;
                 }
-                let path = self.find_unload_path(source, &slots_by_disk);
-                stuck_disks[source] = path.is_empty();
+                let path = self.find_balancing_move_chain(source, &slots_by_disk);
+                is_disk_stuck[source] = path.is_empty();
                 any_moved |= !path.is_empty();
                 for (slot_position, new_disk) in path {
                     let old_disk = self.assign(slot_position, new_disk);
@@ -398,7 +399,7 @@ impl<'a> Table<'a> {
                     slots_by_disk[new_disk].insert(slot_position);
                 }
             }
-            if !any_moved || !stuck_disks.contains(&true) {
+            if !any_moved || !is_disk_stuck.contains(&true) {
                 break;
             }
         }
@@ -417,7 +418,7 @@ impl<'a> Table<'a> {
     /// Finds the shortest chain of slot moves that takes one slot off `source` and improves the
     /// balance without narrowing any row. Each move is in a different row. Returns an empty path if
     /// there is no such chain.
-    fn find_unload_path(
+    fn find_balancing_move_chain(
         &self,
         source: usize,
         slots_by_disk: &[BTreeSet<SlotPosition>],
@@ -477,12 +478,12 @@ impl<'a> Table<'a> {
         for want_moving in [true, false] {
             for &slot_position in slots_by_disk[from_disk]
                 .iter()
-                .filter(|&&slot_position| self.is_moving(slot_position) == want_moving)
+                .filter(|&&slot_position| self.is_moved_by_this_plan(slot_position) == want_moving)
             {
                 if unvisited_by_rack.is_empty() {
                     return;
                 }
-                if !self.movable[slot_position.0][slot_position.1] && !want_moving {
+                if !self.may_move_for_balance[slot_position.0][slot_position.1] && !want_moving {
                     continue;
                 }
                 let row = self.rows[slot_position.0].map(|disk_index| disk_index as usize);
@@ -514,7 +515,7 @@ impl<'a> Table<'a> {
     }
 
     /// Whether moving a slot from `source` to any other disk would improve the balance.
-    fn can_unload(&self, source: usize) -> bool {
+    fn can_give_up_slot(&self, source: usize) -> bool {
         (0..self.slot_counts.len()).any(|disk| self.improves_balance(source, disk))
     }
 
@@ -534,7 +535,7 @@ impl<'a> Table<'a> {
         (slots_a * self.domains.disks[b].weight).cmp(&(slots_b * self.domains.disks[a].weight))
     }
 
-    fn is_moving(&self, (group_index, position): SlotPosition) -> bool {
+    fn is_moved_by_this_plan(&self, (group_index, position): SlotPosition) -> bool {
         self.rows[group_index][position] != self.initial_rows[group_index][position]
     }
 

@@ -1,12 +1,12 @@
 //! Ranks disks by load, so that filling a row of the placement table (one placement group) does not
 //! scan all disks for each slot. A disk is *open* if it may get new slots.
 //!
-//! Invariant: [`Ranking::next`] returns either `None` or the disk that a full scan of the
+//! Invariant: [`DiskRanking::next`] returns either `None` or the disk that a full scan of the
 //! open disks would choose: the least crowded, then the least loaded, then the one with the lowest
 //! pseudo-random draw.
 
 use crate::spread::{FailureDomains, ShardCounts};
-use crate::{mix, mix_in};
+use crate::{hash_combine, hash_numbers};
 use std::collections::BTreeMap;
 use tenfour_types::DiskId;
 
@@ -16,7 +16,7 @@ use tenfour_types::DiskId;
 const CANDIDATES_PER_ROW: usize = 64;
 
 /// The open disks ordered by load, and the best candidates for the row that is being filled.
-pub(crate) struct Ranking<'a> {
+pub(crate) struct DiskRanking<'a> {
     domains: &'a FailureDomains,
     /// Each disk's id and index in `domains.disks`, grouped by load (slots per unit of weight).
     disks_by_load: BTreeMap<u128, Vec<(DiskId, u32)>>,
@@ -27,7 +27,7 @@ pub(crate) struct Ranking<'a> {
     candidates: Vec<(u32, u64, u32)>,
 }
 
-impl<'a> Ranking<'a> {
+impl<'a> DiskRanking<'a> {
     /// Ranks the open disks, given each disk's slot count.
     pub(crate) fn new(domains: &'a FailureDomains, slot_counts: &[u64]) -> Self {
         let positions = vec![0; domains.disks.len()];
@@ -40,7 +40,7 @@ impl<'a> Ranking<'a> {
         for (disk_index, slot_count) in slot_counts
             .iter()
             .enumerate()
-            .filter(|(disk_index, _)| domains.disks[*disk_index].is_open)
+            .filter(|(disk_index, _)| domains.disks[*disk_index].accepts_new_slots)
         {
             ranking.insert(disk_index, *slot_count);
         }
@@ -57,9 +57,10 @@ impl<'a> Ranking<'a> {
         same_load_disks.push((disk.id, disk_index as u32));
     }
 
-    /// Records that an open disk has gained one slot. `slot_count` is its previous number of slots.
-    pub(crate) fn add_slot(&mut self, disk_index: usize, slot_count: u64) {
-        let old_load = load_with_one_more_slot(slot_count, self.domains.disks[disk_index].weight);
+    /// Records that an open disk has gained one slot. `previous_slot_count` is its previous number of slots.
+    pub(crate) fn add_slot(&mut self, disk_index: usize, previous_slot_count: u64) {
+        let old_load =
+            load_with_one_more_slot(previous_slot_count, self.domains.disks[disk_index].weight);
         if let Some(same_load_disks) = self.disks_by_load.get_mut(&old_load) {
             let position = self.positions[disk_index];
             same_load_disks.swap_remove(position);
@@ -70,13 +71,13 @@ impl<'a> Ranking<'a> {
                 self.disks_by_load.remove(&old_load);
             }
         }
-        self.insert(disk_index, slot_count + 1);
+        self.insert(disk_index, previous_slot_count + 1);
     }
 
     /// Selects the candidate disks for the row of placement group `group_index`.
-    pub(crate) fn draw_candidates(&mut self, group_index: usize) {
+    pub(crate) fn select_candidates(&mut self, group_index: usize) {
         self.candidates.clear();
-        let group_hash = mix(&[group_index as u64]);
+        let group_hash = hash_numbers(&[group_index as u64]);
         for (load_rank, same_load_disks) in (0..).zip(self.disks_by_load.values()) {
             let needed_count = CANDIDATES_PER_ROW.saturating_sub(self.candidates.len());
             // The draws are uniformly distributed hashes, so about `needed_count` of them fall
@@ -85,9 +86,9 @@ impl<'a> Ranking<'a> {
                 true => u64::MAX / same_load_disks.len() as u64 * needed_count as u64,
                 false => u64::MAX,
             };
-            let draws = same_load_disks
-                .iter()
-                .map(|&(id, disk_index)| (load_rank, mix_in(group_hash, id.0.into()), disk_index));
+            let draws = same_load_disks.iter().map(|&(id, disk_index)| {
+                (load_rank, hash_combine(group_hash, id.0.into()), disk_index)
+            });
             self.candidates
                 .extend(draws.filter(|(_, draw, _)| *draw <= max_draw));
             if same_load_disks.len() >= needed_count {

@@ -18,7 +18,7 @@ pub(crate) const MIN_TOLERANCE_WHEN_FULL: usize = 2;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Redundancy {
     /// Number of shards that are not known to be on a usable disk.
-    pub missing: usize,
+    pub missing_count: usize,
     /// Number of shards that are not on the disk that their placement group assigns.
     pub misplaced_count: usize,
     /// How many more nodes may fail, whichever they are, without making the stripe unreadable.
@@ -28,8 +28,8 @@ pub struct Redundancy {
 
 impl Redundancy {
     /// Whether no shard is missing or misplaced.
-    pub fn is_full(&self) -> bool {
-        (self.missing, self.misplaced_count) == (0, 0)
+    pub fn is_fully_redundant(&self) -> bool {
+        (self.missing_count, self.misplaced_count) == (0, 0)
     }
 }
 
@@ -43,7 +43,7 @@ impl ClusterMap {
         let missing = shape.total_shards() - holders.len();
         let nodes = holders.into_iter().filter_map(|disk| self.node_of(disk));
         Redundancy {
-            missing,
+            missing_count: missing,
             misplaced_count: row.overrides.len(),
             node_tolerance: node_tolerance(nodes, shape),
         }
@@ -60,31 +60,31 @@ impl ClusterMap {
 
 /// Returns how many arbitrary nodes a stripe can lose, given the node of each shard. `None` if
 /// too few shards are left to read it.
-pub fn node_tolerance(holders: impl Iterator<Item = NodeId>, shape: Shape) -> Option<usize> {
-    losses_survived(holders, shape)
+pub fn node_tolerance(shard_nodes: impl Iterator<Item = NodeId>, shape: Shape) -> Option<usize> {
+    losses_survived(shard_nodes, shape)
 }
 
 /// Like `node_tolerance`, but for any kind of failure domain. Takes the failure domain of each
 /// shard.
 pub(crate) fn losses_survived<D: Ord>(
-    holders: impl Iterator<Item = D>,
+    shard_domains: impl Iterator<Item = D>,
     shape: Shape,
 ) -> Option<usize> {
     let mut shards_by_domain: BTreeMap<D, usize> = BTreeMap::new();
-    holders.for_each(|domain| *shards_by_domain.entry(domain).or_default() += 1);
+    shard_domains.for_each(|domain| *shards_by_domain.entry(domain).or_default() += 1);
     let mut spare_shards = shards_by_domain
         .values()
         .sum::<usize>()
         .checked_sub(shape.data_shards())?;
     let mut shard_counts: Vec<usize> = shards_by_domain.into_values().collect();
     shard_counts.sort_unstable_by(|a, b| b.cmp(a));
-    let survivable_losses = shard_counts.into_iter().take_while(|shard_count| {
+    let losable_domains = shard_counts.into_iter().take_while(|shard_count| {
         spare_shards
             .checked_sub(*shard_count)
             .inspect(|remaining| spare_shards = *remaining)
             .is_some()
     });
-    Some(survivable_losses.count())
+    Some(losable_domains.count())
 }
 
 /// Returns how many nodes a stripe can lose in the worst case if it is spread evenly over
@@ -151,7 +151,10 @@ mod tests {
 
     fn redundancy(map: &ClusterMap) -> (usize, Option<usize>) {
         let stripe_redundancy = map.redundancy(&stripe());
-        (stripe_redundancy.missing, stripe_redundancy.node_tolerance)
+        (
+            stripe_redundancy.missing_count,
+            stripe_redundancy.node_tolerance,
+        )
     }
 
     #[test]
@@ -204,14 +207,18 @@ mod tests {
             .flat_map(|group| &mut group.slots)
             .for_each(|slot| slot.sources.clear());
         assert_eq!(redundancy(&map), (0, Some(4)));
-        assert!(map.redundancy(&stripe()).is_full());
+        assert!(map.redundancy(&stripe()).is_fully_redundant());
     }
 
     #[test]
     fn misplaced_shard_is_available_but_sharing_a_node_reduces_tolerance() {
         let map = cluster(14);
-        let home_disk = map.home(&stripe(), ShardIndex::new(3).unwrap()).unwrap();
-        let neighbor_disk = map.home(&stripe(), ShardIndex::new(4).unwrap()).unwrap();
+        let home_disk = map
+            .home_disk_of(&stripe(), ShardIndex::new(3).unwrap())
+            .unwrap();
+        let neighbor_disk = map
+            .home_disk_of(&stripe(), ShardIndex::new(4).unwrap())
+            .unwrap();
         assert_ne!(home_disk, neighbor_disk);
         let overrides = vec![Override {
             index: ShardIndex::new(3).unwrap(),
@@ -223,12 +230,12 @@ mod tests {
         });
         assert_eq!(
             (
-                redundancy.missing,
+                redundancy.missing_count,
                 redundancy.misplaced_count,
                 redundancy.node_tolerance
             ),
             (0, 1, Some(3))
         );
-        assert!(!redundancy.is_full());
+        assert!(!redundancy.is_fully_redundant());
     }
 }

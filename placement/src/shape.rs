@@ -8,9 +8,9 @@ use std::ops::RangeInclusive;
 use tenfour_types::Shape;
 use tenfour_types::limits::{PARITY_SHARDS, TOTAL_SHARDS};
 
-/// Default value of [`ClusterMap::node_losses`].
+/// Default value of [`ClusterMap::target_node_tolerance`].
 pub const NODE_LOSSES_DEFAULT: u8 = 1;
-/// Maximum value of [`ClusterMap::node_losses`]. A higher value could make a cluster write 1+4
+/// Maximum value of [`ClusterMap::target_node_tolerance`]. A higher value could make a cluster write 1+4
 /// stripes, which hold only 1 MiB each. A 5 GiB PUT would then have too many stripe table rows for
 /// one metadata command.
 pub const NODE_LOSSES_MAX: u8 = 2;
@@ -35,13 +35,16 @@ impl ClusterMap {
     /// with fewer data shards uses a subset of the same slots, so it survives at least as many
     /// losses.
     pub fn shape(&self) -> Shape {
-        widest_shape(self.member_count(NODES_FOR_FULL_SHAPE), self.node_losses)
+        widest_shape(
+            self.count_member_nodes(NODES_FOR_FULL_SHAPE),
+            self.target_node_tolerance,
+        )
     }
 
     /// Returns the range of shapes allowed for new stripes. A stripe that holds little data may
     /// have fewer data shards than [`Self::shape`].
-    pub fn shapes(&self) -> RangeInclusive<Shape> {
-        match self.node_losses {
+    pub fn allowed_shapes(&self) -> RangeInclusive<Shape> {
+        match self.target_node_tolerance {
             0 => Shape::FULL..=Shape::FULL,
             _ => Shape::NARROWEST..=self.shape(),
         }
@@ -50,7 +53,7 @@ impl ClusterMap {
     /// Returns the number of node losses that new stripes will survive once rebalancing has
     /// finished.
     pub fn intended_node_tolerance(&self) -> usize {
-        tolerance_with_even_spread(self.member_count(TOTAL_SHARDS), self.shape())
+        tolerance_with_even_spread(self.count_member_nodes(TOTAL_SHARDS), self.shape())
     }
 
     /// Like [`Self::intended_node_tolerance`], but excludes nodes whose disks have all failed. This
@@ -73,7 +76,7 @@ impl ClusterMap {
 
     /// Counts the nodes that are meant to hold shards, up to `limit`. A node that is down, or whose
     /// disks have all failed, still counts: a temporary failure must not change the shape.
-    fn member_count(&self, limit: usize) -> usize {
+    fn count_member_nodes(&self, limit: usize) -> usize {
         let (mut member_nodes, mut nodes_with_failed_disk, mut nodes_with_inactive_disk) =
             (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
         for disk in self.disks.values() {
@@ -104,7 +107,7 @@ impl ClusterMap {
 mod tests {
     use super::*;
     use crate::map::{Disk, Node};
-    use crate::{Tolerance, diff, plan, rebalance, refill};
+    use crate::{Tolerance, diff, plan, reassign_lost_slots, rebalance};
     use tenfour_types::{
         Digest, DiskId, Epoch, LeaseId, MetaGroupId, NodeId, Override, PlacementGroupId,
         ShardIndex, StripeId, StripeRow, Wire,
@@ -132,7 +135,7 @@ mod tests {
 
     fn cluster(node_count: u32, disks_per_node: u32, node_losses: u8) -> ClusterMap {
         let mut map = ClusterMap {
-            node_losses,
+            target_node_tolerance: node_losses,
             ..ClusterMap::default()
         };
         (1..=node_count).for_each(|id| add_node(&mut map, id, disks_per_node));
@@ -178,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_keep_the_tolerance_through_upgrade_disk_loss_and_growth() {
+    fn groups_keep_node_tolerance_after_upgrade_disk_loss_and_growth() {
         for (node_count, disks_per_node, losses) in [
             (2, 1, 1),
             (2, 5, 1),
@@ -194,7 +197,7 @@ mod tests {
             assert_eq!(map.intended_node_tolerance(), usize::from(losses));
             assert_tolerant_and_balanced(&map);
             let layout = vec![disks_per_node as usize; node_count as usize];
-            let predicted_tolerance = Tolerance::for_layout(&layout, map.shape());
+            let predicted_tolerance = Tolerance::for_disks_per_node(&layout, map.shape());
             assert_eq!(
                 map.tolerance(map.shape()),
                 Some(predicted_tolerance),
@@ -202,9 +205,9 @@ mod tests {
             );
 
             let mut map = cluster(node_count, disks_per_node, 0);
-            map.node_losses = losses;
+            map.target_node_tolerance = losses;
             assert_eq!(
-                refill(&map.groups, &map),
+                reassign_lost_slots(&map.groups, &map),
                 map.groups,
                 "`refill` must not rearrange groups that lost no disk"
             );
@@ -212,7 +215,7 @@ mod tests {
             assert_tolerant_and_balanced(&map);
             if disks_per_node > 1 {
                 map.disks.get_mut(&DiskId(100)).unwrap().state = DiskState::Poisoned;
-                map.groups = refill(&map.groups, &map);
+                map.groups = reassign_lost_slots(&map.groups, &map);
                 let tolerance = map.planned_tolerance(map.shape()).unwrap();
                 assert_eq!(tolerance.nodes, usize::from(losses), "{layout:?}");
             }
@@ -227,11 +230,11 @@ mod tests {
     }
 
     #[test]
-    fn omitted_shards_have_no_holder_and_narrow_stripes_return_home() {
+    fn omitted_shards_have_no_disk_and_misplaced_shards_of_narrow_stripes_return_home() {
         let map = cluster(3, 1, 1);
         let digest = |index| {
             if (1..10).contains(&index) {
-                StripeRow::OMITTED
+                StripeRow::OMITTED_DIGEST
             } else {
                 Digest([1; 16])
             }
@@ -252,11 +255,11 @@ mod tests {
             };
             assert_eq!(
                 ShardIndex::all()
-                    .flat_map(|index| map.holders(&row, index))
+                    .flat_map(|index| map.shard_locations(&row, index))
                     .count(),
                 5
             );
-            assert!(map.redundancy(&row).is_full());
+            assert!(map.redundancy(&row).is_fully_redundant());
             assert!(map.stripe_tolerance(&row).unwrap().nodes >= 1);
             for (index, disk) in row.shards().zip([100, 200, 300, 100, 200]) {
                 row.overrides = vec![Override {
@@ -272,12 +275,12 @@ mod tests {
     /// misplaced shards can have one shard per node, which tolerates more node losses. Its shards
     /// must still return to their home disks, or repair would never finish.
     #[test]
-    fn narrow_stripes_return_home_while_a_node_has_no_working_disk() {
+    fn misplaced_shards_return_home_while_a_node_has_no_working_disk() {
         let mut map = cluster(14, 1, 1);
         map.disks.get_mut(&DiskId(100)).unwrap().state = DiskState::Poisoned;
-        map.groups = refill(&map.groups, &map);
+        map.groups = reassign_lost_slots(&map.groups, &map);
         let mut digests = [Digest([1; 16]); TOTAL_SHARDS];
-        digests[9] = StripeRow::OMITTED;
+        digests[9] = StripeRow::OMITTED_DIGEST;
         for group in (0..32).map(PlacementGroupId) {
             let mut row = StripeRow {
                 id: StripeId {
@@ -310,7 +313,7 @@ mod tests {
         assert_eq!(ClusterMap::default().to_bytes(), [1, 0, 0, 0, 0]);
         let mut map = cluster(3, 1, 0);
         let short_encoding = map.to_bytes();
-        map.node_losses = 2;
+        map.target_node_tolerance = 2;
         assert!(map.to_bytes().ends_with(&short_encoding[1..]));
         assert_eq!(ClusterMap::from_bytes(&map.to_bytes()), Ok(map));
     }

@@ -31,7 +31,7 @@ pub(crate) struct DomainDisk {
     pub(crate) id: DiskId,
     pub(crate) weight: u64,
     /// Whether the disk may get new slots.
-    pub(crate) is_open: bool,
+    pub(crate) accepts_new_slots: bool,
     node: usize,
     rack: usize,
 }
@@ -94,7 +94,7 @@ impl FailureDomains {
             disks.push(DomainDisk {
                 id,
                 weight,
-                is_open,
+                accepts_new_slots: is_open,
                 node: node_index,
                 rack: rack_index,
             });
@@ -126,7 +126,7 @@ impl FailureDomains {
     }
 
     /// Returns a disk's index in `disks`, or `None` if the disk is not included.
-    pub(crate) fn find(&self, id: DiskId) -> Option<usize> {
+    pub(crate) fn disk_index_of(&self, id: DiskId) -> Option<usize> {
         self.disks.binary_search_by_key(&id, |disk| disk.id).ok()
     }
 }
@@ -251,13 +251,13 @@ impl<'a> ShardCounts<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::hash_numbers;
     use crate::map::{Disk, Node};
-    use crate::mix;
     use std::collections::BTreeSet;
     use tenfour_types::NodeId;
 
     #[test]
-    fn fast_path_matches_full_scan() {
+    fn min_crowding_matches_scan_of_all_disks() {
         for (node_count, rack_count) in
             [(1, 1), (5, 2), (14, 1), (16, 3), (40, 1), (40, 7), (40, 40)]
         {
@@ -293,12 +293,12 @@ mod tests {
             for seed in 0..50 {
                 let (mut counts, mut shard_disks) = (ShardCounts::new(&domains), Vec::new());
                 for step in 0..28 {
-                    let draw = mix(&[seed, step]) as usize;
+                    let random_value = hash_numbers(&[seed, step]) as usize;
                     if step % 3 == 2 {
-                        counts.remove(shard_disks.swap_remove(draw % shard_disks.len()));
+                        counts.remove(shard_disks.swap_remove(random_value % shard_disks.len()));
                     } else {
-                        shard_disks.push(draw % domains.disks.len());
-                        counts.add(draw % domains.disks.len());
+                        shard_disks.push(random_value % domains.disks.len());
+                        counts.add(random_value % domains.disks.len());
                     }
                     let (min_crowding, disks) = counts.least_crowded().unwrap();
                     assert_eq!(
@@ -311,7 +311,7 @@ mod tests {
                         Some(min_crowding).filter(|crowding| crowding.0 == 0)
                     );
                     let is_least_crowded = |disk_index: &usize| {
-                        domains.disks[*disk_index].is_open
+                        domains.disks[*disk_index].accepts_new_slots
                             && counts.crowding(*disk_index) == min_crowding
                     };
                     let expected: BTreeSet<usize> =

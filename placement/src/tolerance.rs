@@ -22,9 +22,9 @@ impl Tolerance {
         nodes: PARITY_SHARDS,
         disks: PARITY_SHARDS,
     };
-    /// With this many nodes, a stripe can meet any [minimum tolerance](Self::floor), even with one
+    /// With this many nodes, a stripe can meet any [minimum tolerance](Self::required_when_full), even with one
     /// disk per node.
-    pub const NODES_FOR_ANY_FLOOR: usize =
+    pub const NODES_FOR_ANY_MIN_TOLERANCE: usize =
         TOTAL_SHARDS.div_ceil(PARITY_SHARDS / MIN_TOLERANCE_WHEN_FULL);
 
     /// The tolerance of a stripe, given the location of each shard. `None` if too few shards are
@@ -39,7 +39,7 @@ impl Tolerance {
 
     /// Returns the tolerance of a stripe in a cluster with these disk counts per node. Assumes the
     /// spread that placement produces: evenly over nodes, and then over each node's disks.
-    pub fn for_layout(disks_per_node: &[usize], shape: Shape) -> Self {
+    pub fn for_disks_per_node(disks_per_node: &[usize], shape: Shape) -> Self {
         let usable_nodes = disks_per_node
             .iter()
             .filter(|disk_count| **disk_count > 0)
@@ -78,7 +78,7 @@ impl Tolerance {
     /// For a cluster whose normal tolerance is `self`, returns the minimum tolerance that a new
     /// stripe must have when some disks are full. A write that cannot reach this minimum is
     /// rejected.
-    pub fn floor(self) -> Self {
+    pub fn required_when_full(self) -> Self {
         self.min_with(Self {
             nodes: MIN_TOLERANCE_WHEN_FULL,
             disks: MIN_TOLERANCE_WHEN_FULL,
@@ -153,7 +153,7 @@ impl ClusterMap {
         overrides: &[Override],
         shape: Shape,
     ) -> Option<Tolerance> {
-        let tolerance_for_holders = |holder: &dyn Fn(&Slot) -> Option<DiskId>| {
+        let tolerance_for_holders = |disk_of_slot: &dyn Fn(&Slot) -> Option<DiskId>| {
             self.tolerance_for_disks(
                 shape.shards().filter_map(|index| {
                     match overrides
@@ -163,7 +163,7 @@ impl ClusterMap {
                         Some(shard_override) => {
                             Some(shard_override.disk).filter(|disk| self.is_usable(*disk))
                         }
-                        None => holder(group.slot(index)),
+                        None => disk_of_slot(group.slot(index)),
                     }
                 }),
                 shape,
@@ -236,7 +236,7 @@ mod tests {
         for (layout, nodes, disks) in cases {
             let expected = Tolerance { nodes, disks };
             assert_eq!(
-                Tolerance::for_layout(layout, Shape::FULL),
+                Tolerance::for_disks_per_node(layout, Shape::FULL),
                 expected,
                 "{layout:?}"
             );
@@ -245,11 +245,14 @@ mod tests {
                 Some(expected),
                 "{layout:?}"
             );
-            assert!(expected.floor().fits(layout, Shape::FULL), "{layout:?}");
+            assert!(
+                expected.required_when_full().fits(layout, Shape::FULL),
+                "{layout:?}"
+            );
         }
         assert_eq!(
             (
-                Tolerance::for_layout(&[], Shape::FULL),
+                Tolerance::for_disks_per_node(&[], Shape::FULL),
                 ClusterMap::default().tolerance(Shape::FULL)
             ),
             (Tolerance::default(), None)
@@ -264,16 +267,16 @@ mod tests {
                 && one_disk_tolerance.fits(&[1, 3], Shape::FULL)
                 && !one_disk_tolerance.fits(&[3], Shape::FULL)
         );
-        let node_or_two_disks = Tolerance { nodes: 1, disks: 2 };
+        let one_node_or_two_disks_tolerance = Tolerance { nodes: 1, disks: 2 };
         assert!(
-            node_or_two_disks.fits(&[2, 2, 2, 1], Shape::FULL)
-                && !node_or_two_disks.fits(&[10, 1, 1, 1], Shape::FULL)
-                && !node_or_two_disks.fits(&[9, 9, 9], Shape::FULL)
+            one_node_or_two_disks_tolerance.fits(&[2, 2, 2, 1], Shape::FULL)
+                && !one_node_or_two_disks_tolerance.fits(&[10, 1, 1, 1], Shape::FULL)
+                && !one_node_or_two_disks_tolerance.fits(&[9, 9, 9], Shape::FULL)
         );
         assert!(
             Tolerance::MAX
-                .floor()
-                .fits(&[1; Tolerance::NODES_FOR_ANY_FLOOR], Shape::FULL)
+                .required_when_full()
+                .fits(&[1; Tolerance::NODES_FOR_ANY_MIN_TOLERANCE], Shape::FULL)
         );
         assert!(!Tolerance::default().fits(&[], Shape::FULL));
     }

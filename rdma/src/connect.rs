@@ -4,7 +4,7 @@ use crate::config::{ConnectOptions, PRIVATE_DATA_BYTES_MAX};
 use crate::connection::Connection;
 use crate::domain::Domain;
 use crate::link::Link;
-use crate::rails::order_endpoints;
+use crate::rails::order_endpoints_for_connect;
 #[cfg(feature = "verbs")]
 use crate::verbs;
 use crate::{AdvertisedEndpoint, ConnectError, Endpoint, shm, tcp};
@@ -27,7 +27,7 @@ impl Domain {
         let usable_candidates = candidates.filter(|candidate| {
             candidate.is_reachable() && self.supports(candidate.endpoint.provider())
         });
-        order_endpoints(
+        order_endpoints_for_connect(
             usable_candidates
                 .map(|candidate| candidate.endpoint)
                 .collect(),
@@ -50,7 +50,7 @@ impl Domain {
             });
         }
         let total_timeout = options.timeout.scaled();
-        let result = timeout(total_timeout, async {
+        let connect_future = timeout(total_timeout, async {
             let endpoints = peer_endpoint.resolved().await?;
             // Split the timeout among the addresses, so that an unresponsive address cannot use all
             // of it.
@@ -69,7 +69,7 @@ impl Domain {
             }
             result
         });
-        result.await.map_err(|_| ConnectError::Timeout)?
+        connect_future.await.map_err(|_| ConnectError::Timeout)?
     }
 
     async fn connect_to_address(

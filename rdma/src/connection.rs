@@ -6,7 +6,7 @@ use crate::config::MESSAGE_BYTES_MAX;
 use crate::domain::OpenLink;
 use crate::engine::QueuePair;
 use crate::engine::grants::{
-    AccessRight, DeviceGrant, Grant, Open, ReadGrant, grant_device, grant_read, grant_write,
+    AccessRight, DeviceGrant, Grant, Open, ReadGrant, grant_gpu_memory, grant_read, grant_write,
 };
 use crate::engine::receive_queue::Received;
 use crate::engine::send_queue::{Completer, Operation};
@@ -66,10 +66,10 @@ impl Connection {
             });
         }
         let link = &self.open_link.link;
-        let (adopted_memory, is_part) = (buffer.adopted_memory().cloned(), buffer.is_part());
+        let (adopted_memory, is_buffer_part) = (buffer.adopted_memory().cloned(), buffer.is_part());
         let key_allocator = link.key_allocator(adopted_memory.clone());
         let grant = grant_write(&queue_pair.grants, buffer, range, ttl, key_allocator)?;
-        if !is_part {
+        if !is_buffer_part {
             self.count_zero_copy_grant(adopted_memory.as_ref(), grant.remote());
         }
         link.schedule_expiry(ttl);
@@ -133,7 +133,7 @@ impl Connection {
         ttl: Duration,
     ) -> Result<DeviceGrant, GrantError> {
         let queue_pair = self.queue_pair();
-        if !queue_pair.pool.owns_region(region) {
+        if !queue_pair.pool.has_adopted_region(region) {
             return Err(GrantError::OtherDomain);
         }
         if self.provider() != Provider::Verbs || queue_pair.payload_cipher().is_some() {
@@ -141,7 +141,7 @@ impl Connection {
         }
         let link = &self.open_link.link;
         let key_allocator = link.key_allocator(Some(region.adopted_memory().clone()));
-        let grant = grant_device(
+        let grant = grant_gpu_memory(
             &queue_pair.grants,
             region,
             range,
@@ -161,7 +161,9 @@ impl Connection {
             && self.provider() == Provider::Verbs
             && remote.bytes > 0
         {
-            memory.counters().record_transfer(remote.bytes as usize);
+            memory
+                .counters()
+                .record_zero_copy_transfer(remote.bytes as usize);
         }
     }
 
@@ -216,8 +218,8 @@ impl Connection {
         destination: Remote,
         immediate: Option<u32>,
     ) -> Result<Completion<()>, OperationError> {
-        self.check_write(&source, destination)?;
-        self.post_chain(
+        self.prepare_write_source(&source, destination)?;
+        self.post_with_completion(
             [],
             Operation::Write {
                 source,
@@ -259,8 +261,9 @@ impl Connection {
     /// Waits for space in the send queue, and posts a message of at most [`MESSAGE_BYTES_MAX`]
     /// bytes.
     pub async fn post_send(&self, message: Bytes) -> Result<Completion<()>, OperationError> {
-        check_message(&message)?;
-        self.post_chain([], Operation::Send { message }).await
+        check_message_size(&message)?;
+        self.post_with_completion([], Operation::Send { message })
+            .await
     }
 
     /// Posts a WRITE followed by a SEND, with one doorbell and one completion. The WRITE's data is
@@ -271,8 +274,8 @@ impl Connection {
         destination: Remote,
         message: Bytes,
     ) -> Result<Completion<()>, OperationError> {
-        self.check_write(&source, destination)?;
-        check_message(&message)?;
+        self.prepare_write_source(&source, destination)?;
+        check_message_size(&message)?;
         let write_operation = (
             Operation::Write {
                 source,
@@ -281,7 +284,7 @@ impl Connection {
             },
             Completer::Unsignaled,
         );
-        self.post_chain([write_operation], Operation::Send { message })
+        self.post_with_completion([write_operation], Operation::Send { message })
             .await
     }
 
@@ -349,7 +352,7 @@ impl Connection {
     /// Including the value in an authentication proof rules out a man in the middle, even one who
     /// has the cluster key. Returns `None` on a plaintext connection.
     pub fn channel_binding(&self) -> Option<[u8; 32]> {
-        self.queue_pair().protection.get()?.channel_binding
+        self.queue_pair().encryption_state.get()?.channel_binding
     }
 
     /// Whether all traffic on the connection is encrypted.
@@ -361,7 +364,7 @@ impl Connection {
     /// peer does not support encryption, or that the handshake was tampered with.
     pub fn requested_encryption(&self) -> bool {
         self.queue_pair()
-            .protection
+            .encryption_state
             .get()
             .is_some_and(|protection| protection.prefers_encryption)
     }
@@ -420,7 +423,11 @@ impl Connection {
         }
     }
 
-    fn check_write(&self, source: &Frozen, destination: Remote) -> Result<(), OperationError> {
+    fn prepare_write_source(
+        &self,
+        source: &Frozen,
+        destination: Remote,
+    ) -> Result<(), OperationError> {
         let is_usable_source =
             self.queue_pair().pool.owns_frozen(source) && !self.needs_copy(source);
         if !is_usable_source || source.len() > destination.bytes as usize {
@@ -431,7 +438,7 @@ impl Connection {
             .register_host_memory(source.adopted_memory())
     }
 
-    async fn post_chain<const N: usize>(
+    async fn post_with_completion<const N: usize>(
         &self,
         leading_operations: [(Operation, Completer); N],
         last_operation: Operation,
@@ -468,7 +475,8 @@ impl Connection {
             // Hold the guard while posting, so that operations are posted in the order in which
             // they are encrypted.
             let mut encryption_guard = cipher.lock_for_encryption();
-            let sequence = link.post(sealed::seal(&mut encryption_guard, chain)?.into_iter())?;
+            let sequence =
+                link.post(sealed::encrypt_chain(&mut encryption_guard, chain)?.into_iter())?;
             reservation.commit();
             return Ok(sequence);
         }
@@ -507,7 +515,7 @@ impl<I: Iterator<Item = (Operation, Completer)>> ExactSizeChain for I {
     }
 }
 
-fn check_message(message: &Bytes) -> Result<(), OperationError> {
+fn check_message_size(message: &Bytes) -> Result<(), OperationError> {
     if message.len() > MESSAGE_BYTES_MAX {
         return Err(OperationError::MessageTooLong);
     }

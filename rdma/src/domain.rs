@@ -26,10 +26,10 @@ const WATCHDOG_INTERVAL: Duration = Duration::from_secs(1);
 /// until all clones, listeners and connections are dropped.
 #[derive(Clone)]
 pub struct Domain {
-    shared: Arc<Shared>,
+    shared: Arc<DomainState>,
 }
 
-struct Shared {
+struct DomainState {
     /// Declared before `local_end`, which owns the pool, so that it is dropped first: the devices
     /// hold the pool's registrations.
     #[cfg(feature = "verbs")]
@@ -43,7 +43,7 @@ struct LinkRegistry {
     entries: Vec<WeakLink>,
     /// Number of connections being established.
     reserved_count: usize,
-    has_watchdog: bool,
+    is_watchdog_running: bool,
 }
 
 impl Domain {
@@ -62,7 +62,7 @@ impl Domain {
             bytes: config.pool_bytes,
             source,
         })?;
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(DomainState {
             #[cfg(feature = "verbs")]
             devices: open_devices(&config, &pool)?,
             local_end: LocalEnd { config, pool },
@@ -198,7 +198,7 @@ impl ConnectionReservation {
         let shared = &self.domain.shared;
         let mut links = shared.links.lock();
         links.entries.push(link.downgrade());
-        if !std::mem::replace(&mut links.has_watchdog, true) {
+        if !std::mem::replace(&mut links.is_watchdog_running, true) {
             let interval =
                 WATCHDOG_INTERVAL.min(shared.local_end.config.tunables.operation_timeout / 2);
             tokio::spawn(watchdog(
@@ -242,7 +242,7 @@ impl Drop for OpenLink {
 
 /// Fails connections whose peer has stopped executing operations. Exits when no connections are
 /// left.
-async fn watchdog(shared: Weak<Shared>, interval: Duration) {
+async fn watchdog(shared: Weak<DomainState>, interval: Duration) {
     loop {
         tokio::time::sleep(interval).await;
         let Some(shared) = shared.upgrade() else {
@@ -266,7 +266,7 @@ async fn watchdog(shared: Weak<Shared>, interval: Duration) {
                 true
             });
             if links.entries.is_empty() {
-                links.has_watchdog = false;
+                links.is_watchdog_running = false;
                 return;
             }
         }

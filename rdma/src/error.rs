@@ -58,7 +58,7 @@ impl OperationError {
         }
     }
 
-    pub(crate) fn from_code(code: u32) -> Self {
+    pub(crate) fn from_wire_code(code: u32) -> Self {
         match code {
             10 => Self::RemoteAccess,
             4 => Self::LocalProtection,
@@ -178,7 +178,9 @@ impl OpenError {
 #[derive(Debug, Error)]
 pub enum ListenError {
     /// The domain does not support the endpoint's provider.
-    #[error("cannot listen on a {endpoint} endpoint: this transport is not enabled in this process")]
+    #[error(
+        "cannot listen on a {endpoint} endpoint: this transport is not enabled in this process"
+    )]
     WrongProvider {
         /// The endpoint's provider.
         endpoint: Provider,
@@ -207,7 +209,9 @@ impl ListenError {
 #[derive(Debug, Error)]
 pub enum ConnectError {
     /// The domain does not support the endpoint's provider.
-    #[error("cannot connect to a {endpoint} endpoint: this transport is not enabled in this process")]
+    #[error(
+        "cannot connect to a {endpoint} endpoint: this transport is not enabled in this process"
+    )]
     WrongProvider {
         /// The endpoint's provider.
         endpoint: Provider,

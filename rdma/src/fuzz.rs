@@ -114,7 +114,7 @@ fn check_setup_round_trip(bytes: &[u8; SETUP_BYTES], key: &ClusterKey) -> bool {
 pub fn opening(bytes: &[u8]) -> bool {
     let key = ClusterKey::from_bytes([3; 32]);
     let mut input = bytes;
-    let is_first_message =
+    let is_valid_first_message =
         poll_once(read_first_message(&mut input)).is_some_and(|result| match result {
             Ok((first_message, hello)) => {
                 assert!(hello.len() <= HELLO_BYTES_MAX && first_message.ends_with(&hello));
@@ -138,7 +138,7 @@ pub fn opening(bytes: &[u8]) -> bool {
         poll_once(initiate_session(&mut stream, &key, b"ours"))
             .is_some_and(|session| session.is_err())
     );
-    is_first_message
+    is_valid_first_message
 }
 
 /// Polls a future once, and returns its output if it is ready.
@@ -248,7 +248,14 @@ mod tests {
             ),
             (
                 "greeting",
-                [&Greeting { receives: 64 }.encode()[..], &[0; 44]].concat(),
+                [
+                    &Greeting {
+                        initial_credits: 64,
+                    }
+                    .encode()[..],
+                    &[0; 44],
+                ]
+                .concat(),
             ),
         ];
         replay("rdma_message", message, &seeds);

@@ -26,9 +26,9 @@ pub(crate) mod unauthenticated_peers;
 
 use crate::wire::legacy::{EphemeralKeyPair, PUBLIC_KEY_BYTES};
 use crate::wire::payload::PayloadCipher;
-use crate::wire::stream::{Channel, KeyExchange, Opener, Sealer};
-use crate::wire::tls::Tls;
-use crate::wire::{EncryptionOffer, Protection};
+use crate::wire::stream::{KeyExchangeResult, Opener, Sealer, StreamCiphers};
+use crate::wire::tls::TlsSession;
+use crate::wire::{ConnectionEncryption, EncryptionOffer};
 use aws_lc_rs::error::Unspecified;
 use key::ClusterKey;
 use std::io;
@@ -55,12 +55,12 @@ const SUPPORTS_TLS_FLAG: u8 = 0x80;
 const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const KEY_DERIVATION_CONTEXT: &str = "tenfour handshake v1";
 
-static USES_LEGACY_RECORDS: AtomicBool = AtomicBool::new(false);
+static USES_LEGACY_ENCRYPTION: AtomicBool = AtomicBool::new(false);
 
 /// Makes this process's later handshakes select the legacy (pre-TLS) encryption format, so that
 /// `tenfour bench fabric` can compare it with TLS. Both ends must have the same setting.
 pub fn use_legacy_records(is_legacy: bool) {
-    USES_LEGACY_RECORDS.store(is_legacy, Ordering::Relaxed);
+    USES_LEGACY_ENCRYPTION.store(is_legacy, Ordering::Relaxed);
 }
 
 /// Why the handshake failed.
@@ -137,11 +137,14 @@ impl Session {
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let Channel { sealer, opener, .. } = self.into_channel(stream).await?;
+        let StreamCiphers { sealer, opener, .. } = self.into_channel(stream).await?;
         Ok((sealer, opener))
     }
 
-    pub(crate) async fn into_channel<S>(self, stream: &mut S) -> Result<Channel, HandshakeError>
+    pub(crate) async fn into_channel<S>(
+        self,
+        stream: &mut S,
+    ) -> Result<StreamCiphers, HandshakeError>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
@@ -153,22 +156,22 @@ impl Session {
     }
 
     /// Returns the encryption state of an `shm` or `verbs` connection. If `should_encrypt` is set,
-    /// first exchanges keys over `stream` and derives the payload cipher. `offer` is this end's
+    /// first exchanges keys over `stream` and derives the payload cipher. `local_offer` is this end's
     /// encryption preference.
-    pub(crate) async fn into_protection<S>(
+    pub(crate) async fn into_encryption_state<S>(
         self,
         stream: &mut S,
-        offer: EncryptionOffer,
+        local_offer: EncryptionOffer,
         should_encrypt: bool,
-    ) -> Result<Protection, HandshakeError>
+    ) -> Result<ConnectionEncryption, HandshakeError>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let prefers_encryption = offer >= EncryptionOffer::Preferred;
+        let prefers_encryption = local_offer >= EncryptionOffer::Preferred;
         if !should_encrypt {
-            return Ok(Protection {
+            return Ok(ConnectionEncryption {
                 prefers_encryption,
-                ..Protection::default()
+                ..ConnectionEncryption::default()
             });
         }
         let is_initiator = self.is_initiator;
@@ -179,7 +182,7 @@ impl Session {
             .secret()
             .derive_bytes("binding")
             .map_err(|_| HandshakeError::Protocol)?;
-        Ok(Protection {
+        Ok(ConnectionEncryption {
             channel_binding: Some(channel_binding),
             prefers_encryption,
             payload_cipher: Some(payload_cipher),
@@ -188,7 +191,7 @@ impl Session {
 
     /// Runs TLS if the peer's authenticated nonce has the TLS flag, and the legacy exchange
     /// otherwise. A TLS failure never falls back to the legacy exchange.
-    async fn exchange_keys<S>(self, stream: &mut S) -> Result<KeyExchange, HandshakeError>
+    async fn exchange_keys<S>(self, stream: &mut S) -> Result<KeyExchangeResult, HandshakeError>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
@@ -196,17 +199,21 @@ impl Session {
             let secret = self
                 .ephemeral_key
                 .agree(&self.peer_nonce, self.key.expose());
-            return Ok(KeyExchange::Legacy(Box::new(
+            return Ok(KeyExchangeResult::Legacy(Box::new(
                 secret.map_err(|_| HandshakeError::Protocol)?,
             )));
         }
         // Box the future, since rustls's state would otherwise add kilobytes to every caller's
         // future.
-        let tls_handshake = Box::pin(Tls::establish(stream, self.key.expose(), self.is_initiator));
+        let tls_handshake = Box::pin(TlsSession::establish(
+            stream,
+            self.key.expose(),
+            self.is_initiator,
+        ));
         let tls = timeout(TLS_HANDSHAKE_TIMEOUT.scaled(), tls_handshake)
             .await
             .map_err(io::Error::from)??;
-        Ok(KeyExchange::Tls(Box::new(
+        Ok(KeyExchangeResult::Tls(Box::new(
             tls.ok_or(HandshakeError::WrongKey)?,
         )))
     }
@@ -301,7 +308,7 @@ fn build_first_message(hello: &[u8]) -> Result<(Vec<u8>, EphemeralKeyPair), Hand
         |_: Unspecified| io::Error::other("failed to get random bytes from the operating system");
     let ephemeral_key = EphemeralKeyPair::generate().map_err(rng_error)?;
     bytes.extend_from_slice(&ephemeral_key.public_key);
-    if !USES_LEGACY_RECORDS.load(Ordering::Relaxed) {
+    if !USES_LEGACY_ENCRYPTION.load(Ordering::Relaxed) {
         bytes[MAGIC.len() + NONCE_BYTES - 1] |= SUPPORTS_TLS_FLAG;
     }
     bytes.extend_from_slice(&(hello.len() as u16).to_le_bytes());
@@ -330,7 +337,7 @@ pub(crate) async fn read_first_message<S: AsyncRead + Unpin>(
 
 struct HandshakeSecrets {
     key: ClusterKey,
-    transcript: blake3::Hash,
+    transcript_hash: blake3::Hash,
 }
 
 impl HandshakeSecrets {
@@ -342,13 +349,13 @@ impl HandshakeSecrets {
             .finalize();
         Self {
             key: key.clone(),
-            transcript,
+            transcript_hash: transcript,
         }
     }
 
     fn derive(&self, label: &str) -> blake3::Hash {
         blake3::Hasher::new_keyed(self.key.expose())
-            .update(self.transcript.as_bytes())
+            .update(self.transcript_hash.as_bytes())
             .update(label.as_bytes())
             .finalize()
     }
@@ -380,7 +387,7 @@ mod tests {
         assert_documented(&[
             ("initiator's opening", &initiator_message),
             ("acceptor's opening", &acceptor_message),
-            ("transcript", secrets.transcript.as_bytes()),
+            ("transcript", secrets.transcript_hash.as_bytes()),
             ("acceptor", secrets.derive("acceptor").as_bytes()),
             ("initiator", secrets.derive("initiator").as_bytes()),
             ("session", secrets.session_key().expose()),
@@ -428,7 +435,7 @@ mod tests {
         stream: &mut DuplexStream,
         key: &ClusterKey,
         is_initiator: bool,
-    ) -> Channel {
+    ) -> StreamCiphers {
         let ephemeral_key = EphemeralKeyPair::generate().unwrap();
         let local_message = [&MAGIC[..], &ephemeral_key.public_key, &[0, 0]].concat();
         stream.write_all(&local_message).await.unwrap();
@@ -454,13 +461,13 @@ mod tests {
                 secrets.session_key().expose(),
             )
             .unwrap();
-        KeyExchange::Legacy(Box::new(secret))
+        KeyExchangeResult::Legacy(Box::new(secret))
             .into_channel(is_initiator)
             .unwrap()
     }
 
     #[tokio::test]
-    async fn peer_without_tls_gets_legacy_records_in_either_role() {
+    async fn peer_without_tls_gets_legacy_encryption_in_either_role() {
         let key = ClusterKey::generate();
         for is_initiator in [true, false] {
             let (mut left, mut right) = duplex(4096);
@@ -507,16 +514,16 @@ mod tests {
             let ((mut left, mut relay_left), (mut relay_right, mut right)) =
                 (duplex(4096), duplex(4096));
             let relay = async move {
-                let (mut request, mut response) = (
+                let (mut initiator_bytes, mut acceptor_bytes) = (
                     [0; FIRST_MESSAGE_HEADER_BYTES],
                     [0; FIRST_MESSAGE_HEADER_BYTES + 32],
                 );
-                relay_left.read_exact(&mut request).await.unwrap();
-                request[FIRST_MESSAGE_HEADER_BYTES - 3] &= !flags_to_clear[0];
-                relay_right.write_all(&request).await.unwrap();
-                relay_right.read_exact(&mut response).await.unwrap();
-                response[FIRST_MESSAGE_HEADER_BYTES - 3] &= !flags_to_clear[1];
-                relay_left.write_all(&response).await.unwrap();
+                relay_left.read_exact(&mut initiator_bytes).await.unwrap();
+                initiator_bytes[FIRST_MESSAGE_HEADER_BYTES - 3] &= !flags_to_clear[0];
+                relay_right.write_all(&initiator_bytes).await.unwrap();
+                relay_right.read_exact(&mut acceptor_bytes).await.unwrap();
+                acceptor_bytes[FIRST_MESSAGE_HEADER_BYTES - 3] &= !flags_to_clear[1];
+                relay_left.write_all(&acceptor_bytes).await.unwrap();
             };
             let results = tokio::join!(
                 initiate(&mut left, &key, b""),
@@ -574,7 +581,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn tampered_hello_or_reflected_proof_is_rejected() {
+    async fn bogus_proof_is_rejected_and_proofs_depend_on_role_and_transcript() {
         let key = ClusterKey::generate();
         let (mut left, mut attacker_stream) = duplex(4096);
         let attack = async {

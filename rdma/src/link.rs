@@ -115,7 +115,7 @@ impl Link {
     ) -> Result<(), OperationError> {
         #[cfg(feature = "verbs")]
         if let (Self::Verbs(link), Some(adopted_memory)) = (self, adopted_memory) {
-            return link.register_host_memory(adopted_memory);
+            return link.register_adopted_memory(adopted_memory);
         }
         Ok(())
     }
@@ -127,7 +127,7 @@ impl Link {
     pub(crate) fn schedule_expiry(&self, ttl: Duration) {
         #[cfg(feature = "verbs")]
         if let Self::Verbs(link) = self {
-            link.schedule_expiry(ttl);
+            link.schedule_grant_expiry(ttl);
         }
     }
 

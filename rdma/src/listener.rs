@@ -287,7 +287,8 @@ async fn accept_loop(
             let eviction_reason =
                 || Some("evicted: too many unauthenticated connections".to_owned());
             if let Some(reason) = authentication_future.await.unwrap_or_else(eviction_reason)
-                && let Some(suppressed_count) = log_limiter.lock().admit(&reason, Instant::now())
+                && let Some(suppressed_count) =
+                    log_limiter.lock().should_log(&reason, Instant::now())
             {
                 tracing::warn!(
                     reason,
@@ -350,7 +351,7 @@ async fn handshake(domain: Domain, stream: Stream) -> Result<IncomingConnection,
 }
 
 enum AuthenticatedStream {
-    Shm(UnixStream, shm::ExportedFds),
+    Shm(UnixStream, shm::SetupFds),
     Tcp(tcp::PendingConnection),
     #[cfg(feature = "verbs")]
     Verbs(verbs::PendingConnection),
@@ -358,24 +359,28 @@ enum AuthenticatedStream {
 
 impl AuthenticatedStream {
     /// Sends the peer a rejection.
-    async fn reject(self, local_end: &LocalEnd, key: &ClusterKey) -> Result<(), ConnectError> {
+    async fn reject(
+        self,
+        local_end: &LocalEnd,
+        session_key: &ClusterKey,
+    ) -> Result<(), ConnectError> {
         let build_rejection =
             |provider| local_end.setup_message(SetupKind::Reject, provider, Vec::new());
         match self {
             Self::Tcp(pending_connection) => {
                 pending_connection
-                    .reject(&build_rejection(Provider::Tcp), key)
+                    .reject(&build_rejection(Provider::Tcp), session_key)
                     .await
             }
             Self::Shm(stream, _) => {
-                shm::write_reject(&stream, &build_rejection(Provider::Shm), key).await
+                shm::write_reject(&stream, &build_rejection(Provider::Shm), session_key).await
             }
             #[cfg(feature = "verbs")]
             Self::Verbs(mut pending_connection) => {
-                verbs::write_setup(
+                verbs::write_setup_response(
                     &mut pending_connection,
                     &build_rejection(Provider::Verbs),
-                    key,
+                    session_key,
                 )
                 .await
             }

@@ -6,7 +6,7 @@ use crate::engine::QueuePair;
 use crate::handshake::{Session, initiate_session};
 use crate::memory::Pool;
 use crate::setup::{Setup, SetupKind};
-use crate::wire::{EncryptionOffer, Protection};
+use crate::wire::{ConnectionEncryption, EncryptionOffer};
 use crate::{ConnectError, Provider};
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -20,7 +20,10 @@ pub(crate) struct LocalEnd {
 
 impl LocalEnd {
     /// Runs the connecting side of the cluster key handshake.
-    pub(crate) async fn authenticate<S>(&self, stream: &mut S) -> Result<Session, ConnectError>
+    pub(crate) async fn authenticate_as_initiator<S>(
+        &self,
+        stream: &mut S,
+    ) -> Result<Session, ConnectError>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
@@ -65,7 +68,7 @@ impl LocalEnd {
 
     /// Builds the message that rejects a peer because this end requires encryption and the peer
     /// does not support it.
-    pub(crate) fn plain_text_rejection(&self, provider: Provider) -> Setup {
+    pub(crate) fn encryption_required_message(&self, provider: Provider) -> Setup {
         Setup {
             encryption: EncryptionOffer::Required,
             ..self.setup_message(SetupKind::Reject, provider, Vec::new())
@@ -74,9 +77,9 @@ impl LocalEnd {
 
     /// Returns this end's offer to encrypt payloads on `shm` and `verbs` connections, which have no
     /// stream to encrypt because their peers access memory directly.
-    pub(crate) fn encryption_offer(&self) -> EncryptionOffer {
+    pub(crate) fn payload_encryption_offer(&self) -> EncryptionOffer {
         match self.config.encrypts_payloads {
-            true => EncryptionOffer::for_payloads(self.config.encryption),
+            true => EncryptionOffer::for_direct_memory_access(self.config.encryption),
             false => EncryptionOffer::PlainText,
         }
     }
@@ -91,13 +94,13 @@ impl LocalEnd {
     pub(crate) fn new_queue_pair(
         &self,
         peer_private_data: Vec<u8>,
-        protection: Protection,
+        protection: ConnectionEncryption,
     ) -> QueuePair {
         let queue_pair = self.unconnected_queue_pair();
         // Neither `set` can fail, because the queue pair is new.
         let _ = (
             queue_pair.peer_private_data.set(peer_private_data),
-            queue_pair.protection.set(protection),
+            queue_pair.encryption_state.set(protection),
         );
         queue_pair
     }

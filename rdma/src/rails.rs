@@ -34,7 +34,8 @@ struct Rail {
     name: String,
     addresses: Vec<IpAddr>,
     is_active: bool,
-    #[cfg_attr(not(feature = "verbs"), allow(dead_code))] // Used to choose NUMA nodes for the pool.
+    #[cfg_attr(not(feature = "verbs"), allow(dead_code))]
+    // Used to choose NUMA nodes for the pool.
     numa_node: Option<usize>,
     numa_distance: u32,
 }
@@ -159,7 +160,10 @@ impl Rails {
 /// Orders a peer's endpoints for connecting. Adjacent endpoints of one provider are alternative
 /// routes to the peer, and are sorted best route first. Equally good endpoints are rotated by
 /// `start_index`, so that a caller can use them round-robin.
-pub(crate) fn order_endpoints(endpoints: Vec<Endpoint>, start_index: usize) -> Vec<Endpoint> {
+pub(crate) fn order_endpoints_for_connect(
+    endpoints: Vec<Endpoint>,
+    start_index: usize,
+) -> Vec<Endpoint> {
     if !has_alternative_routes(&endpoints) {
         return endpoints;
     }
@@ -276,12 +280,12 @@ mod tests {
             "tcp:10.0.9.7:1",
             "tcp:10.0.2.7:1",
         ];
-        let other_endpoints = ["shm:/a", "tcp:10.0.2.7:1", "tcp:10.0.9.7:1"];
+        let sorted_non_verbs_endpoints = ["shm:/a", "tcp:10.0.2.7:1", "tcp:10.0.9.7:1"];
         assert_eq!(
             sorted_endpoints(&rails, &peer_endpoints, 6),
             [
                 &[first_endpoint, second_endpoint, down_endpoint][..],
-                &other_endpoints
+                &sorted_non_verbs_endpoints
             ]
             .concat()
         );
@@ -289,7 +293,7 @@ mod tests {
             sorted_endpoints(&rails, &peer_endpoints, 7),
             [
                 &[second_endpoint, first_endpoint, down_endpoint][..],
-                &other_endpoints
+                &sorted_non_verbs_endpoints
             ]
             .concat()
         );

@@ -16,7 +16,7 @@ pub(crate) fn queue_entry_count(chain: &[(Operation, Completer)]) -> u32 {
 }
 
 /// Encrypts a chain of operations. The result must be posted before the next chain is encrypted.
-pub(crate) fn seal(
+pub(crate) fn encrypt_chain(
     encryption_guard: &mut EncryptGuard<'_>,
     chain: Vec<(Operation, Completer)>,
 ) -> Result<Vec<(Operation, Completer)>, OperationError> {

@@ -136,7 +136,7 @@ impl Fabric {
             },
             Self::Auto => Ok(PROVIDER_PREFERENCE
                 .into_iter()
-                .filter(|provider| is_available(*provider))
+                .filter(|provider| check_and_log_availability(*provider))
                 .collect()),
         }
     }
@@ -211,7 +211,7 @@ impl Fabric {
     }
 }
 
-fn is_available(provider: Provider) -> bool {
+fn check_and_log_availability(provider: Provider) -> bool {
     match provider.check_available() {
         Ok(()) => true,
         Err(reason) => {
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn auto_expands_to_all_active_ports() {
+    fn auto_address_expands_to_all_active_rdma_ports() {
         let addresses = ["/run/a.sock".to_owned(), "auto:7001".to_owned()];
         let rail_addresses = || vec!["10.0.1.4".parse().unwrap(), "10.0.2.4".parse().unwrap()];
         let endpoints = Fabric::Only(Provider::Tcp)

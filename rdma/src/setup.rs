@@ -49,10 +49,7 @@ pub(crate) struct Setup {
 impl Setup {
     /// Checks the peer's response (`self`) against this end's encryption `offer`. Returns whether
     /// the connection is encrypted, or an error if the peer rejected the connection.
-    pub(crate) fn negotiate_encryption(
-        &self,
-        offer: EncryptionOffer,
-    ) -> Result<bool, ConnectError> {
+    pub(crate) fn check_response(&self, offer: EncryptionOffer) -> Result<bool, ConnectError> {
         match self.kind {
             SetupKind::Accept => {}
             SetupKind::Reject if self.encryption == EncryptionOffer::Required => {
@@ -75,7 +72,7 @@ impl Setup {
     }
 
     /// Encodes the message and appends its MAC. Returns `None` if the private data is too long.
-    pub(crate) fn encode(&self, key: &ClusterKey, role: Role) -> Option<[u8; SETUP_BYTES]> {
+    pub(crate) fn encode(&self, session_key: &ClusterKey, role: Role) -> Option<[u8; SETUP_BYTES]> {
         let mut bytes = [0; SETUP_BYTES];
         let private_data_len = self.private_data.len();
         if private_data_len > PRIVATE_DATA_BYTES_MAX {
@@ -95,16 +92,20 @@ impl Setup {
         bytes[3..3 + private_data_len].copy_from_slice(&self.private_data);
         bytes[ENCRYPTION_OFFSET] = self.encryption.code();
         bytes[64..72].copy_from_slice(&self.pool_bytes.to_le_bytes());
-        let mac = mac(key, role, bytes.first_chunk()?);
+        let mac = mac(session_key, role, bytes.first_chunk()?);
         bytes[SIGNED_BYTES..].copy_from_slice(mac.as_bytes());
         Some(bytes)
     }
 
-    /// Decodes a message whose sender has `role`. Returns `None` if the message is malformed or
+    /// Decodes a message whose sender has `sender_role`. Returns `None` if the message is malformed or
     /// fails authentication.
-    pub(crate) fn decode(bytes: &[u8; SETUP_BYTES], key: &ClusterKey, role: Role) -> Option<Self> {
+    pub(crate) fn decode(
+        bytes: &[u8; SETUP_BYTES],
+        key: &ClusterKey,
+        sender_role: Role,
+    ) -> Option<Self> {
         let signed_bytes = bytes.first_chunk::<SIGNED_BYTES>()?;
-        if mac(key, role, signed_bytes) != blake3::Hash::from_bytes(*bytes.last_chunk()?) {
+        if mac(key, sender_role, signed_bytes) != blake3::Hash::from_bytes(*bytes.last_chunk()?) {
             return None;
         }
         let [kind_code, provider_code, private_data_len, ..] = *signed_bytes;
@@ -150,13 +151,13 @@ pub(crate) fn mac(key: &ClusterKey, role: Role, signed_bytes: &[u8; SIGNED_BYTES
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::document::{assert_documented, vector};
+    use crate::document::{assert_documented, documented_vector_hex};
     use proptest::prelude::*;
     use tenfour_types::native::Greeting;
 
     #[test]
     fn setup_matches_documented_vectors() {
-        let key = ClusterKey::from_hex(&vector("session")).unwrap();
+        let key = ClusterKey::from_hex(&documented_vector_hex("session")).unwrap();
         let encode = |kind, nonce, pool_bytes, role| {
             let private_data = Greeting::new([nonce; 32]).encode().to_vec();
             let encryption = EncryptionOffer::PlainText;

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 use std::time::Duration;
 use tenfour_kms::KeyError;
-use tenfour_outbound::http_client::{Options, PooledClient};
+use tenfour_outbound::http_client::{HttpClientOptions, PooledClient};
 use tenfour_types::sigv4::{self, CanonicalRequest, Signer};
 use tenfour_types::xml::element_text;
 use thiserror::Error;
@@ -36,7 +36,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 64 << 10;
 /// Maximum size of an XML or JSON response body. It fits a listing of 1,000 percent-encoded keys of
 /// 1,024 bytes each.
-const DOCUMENT_BYTES_MAX: usize = 8 << 20;
+const TEXT_BODY_BYTES_MAX: usize = 8 << 20;
 /// A remote's error code and message are each truncated to this many characters.
 const ERROR_CHARS_MAX: usize = 300;
 const UNSIGNED_PAYLOAD: &str = "UNSIGNED-PAYLOAD";
@@ -132,7 +132,7 @@ pub struct RemoteClient {
 impl RemoteClient {
     /// Creates a client. Connections are opened on demand.
     pub fn new(endpoint: Endpoint, secret_key: &str) -> Result<Self, RemoteError> {
-        let options = Options {
+        let options = HttpClientOptions {
             ca_file: endpoint.ca_file.as_deref(),
             addresses: None,
             connect_timeout: Some(CONNECT_TIMEOUT),
@@ -235,7 +235,7 @@ impl Request<'_> {
 
     /// Sends the request. Any status but 2xx is an error.
     pub async fn send(self) -> Result<Response, RemoteError> {
-        let response = self.send_unchecked().await?;
+        let response = self.send_ignoring_status().await?;
         if (200..300).contains(&response.status) {
             return Ok(response);
         }
@@ -243,7 +243,7 @@ impl Request<'_> {
     }
 
     /// Sends the request, and returns the response whatever its status.
-    pub async fn send_unchecked(self) -> Result<Response, RemoteError> {
+    pub async fn send_ignoring_status(self) -> Result<Response, RemoteError> {
         let response_timeout =
             IDLE_TIMEOUT + Duration::from_secs(self.body_bytes / UPLOAD_BYTES_PER_SECOND_MIN);
         let client = self.client;
@@ -345,12 +345,12 @@ impl Response {
         Ok(None)
     }
 
-    /// Reads the whole body as UTF-8 text, up to `DOCUMENT_BYTES_MAX` bytes.
+    /// Reads the whole body as UTF-8 text, up to `TEXT_BODY_BYTES_MAX` bytes.
     pub async fn text(mut self) -> Result<String, RemoteError> {
         let mut bytes = Vec::new();
         while let Some(chunk) = self.next_chunk().await? {
             bytes.extend_from_slice(&chunk);
-            if bytes.len() > DOCUMENT_BYTES_MAX {
+            if bytes.len() > TEXT_BODY_BYTES_MAX {
                 return Err(invalid_response("the response body is larger than 8 MiB"));
             }
         }

@@ -23,11 +23,11 @@ pub mod settings;
 pub mod verify;
 mod write;
 
-pub use control::{clear_tombstones, forget_deletions};
-pub use write::Dependency;
+pub use control::{clear_tombstones, disable_tombstones};
+pub use write::ImportPrerequisite;
 
 use crate::client::{RemoteClient, RemoteError};
-use crate::remotes::Clients;
+use crate::remotes::RemoteClientCache;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
@@ -46,7 +46,7 @@ use tokio::sync::{Semaphore, watch};
 
 /// Maximum number of pulls that one gateway runs at once for waiting requests. A pull copies the
 /// missing versions of one key.
-const DEMAND_PULLS_MAX: usize = 64;
+const ON_DEMAND_PULLS_MAX: usize = 64;
 /// Maximum number of background pulls that one gateway runs at once for large objects that a client
 /// read before the job had copied them.
 const EARLY_PULLS_MAX: usize = 4;
@@ -76,7 +76,7 @@ impl ImportSettings {
     }
 
     /// Returns the settings of a cancelled import whose tombstones the bucket still keeps.
-    pub fn cancelled(config: &Config, bucket: BucketId) -> Option<Self> {
+    pub fn for_cancelled_import(config: &Config, bucket: BucketId) -> Option<Self> {
         Self::from_document(config, bucket, TOMBSTONES_DOCUMENT)
             .filter(|_| Self::for_bucket(config, bucket).is_none())
     }
@@ -114,7 +114,7 @@ impl From<ImportError> for AccessError {
     /// Clients see a 503 whatever the cause, because sync tools would take a 404 for a deletion.
     /// The remote's error text is omitted, since it is meant only for operators.
     fn from(error: ImportError) -> Self {
-        Self::ImportSource(match error {
+        Self::ImportSourceUnavailable(match error {
             ImportError::Source(RemoteError::Status { status, .. }) => {
                 format!("the source responded with status {status}")
             }
@@ -136,21 +136,21 @@ struct CopyId {
 }
 
 /// The state that a gateway's imports share.
-pub struct Imports {
-    clients: Clients,
+pub struct SharedImportState {
+    clients: RemoteClientCache,
     /// The versions being copied. Each channel closes when its copy ends.
-    copies: Mutex<HashMap<CopyId, watch::Receiver<()>>>,
-    demand_pulls: Arc<Semaphore>,
-    early_pulls: Arc<Semaphore>,
+    copies_in_progress: Mutex<HashMap<CopyId, watch::Receiver<()>>>,
+    on_demand_pull_permits: Arc<Semaphore>,
+    early_pull_permits: Arc<Semaphore>,
 }
 
-impl Default for Imports {
+impl Default for SharedImportState {
     fn default() -> Self {
         Self {
-            clients: Clients::default(),
-            copies: Mutex::default(),
-            demand_pulls: Arc::new(Semaphore::new(DEMAND_PULLS_MAX)),
-            early_pulls: Arc::new(Semaphore::new(EARLY_PULLS_MAX)),
+            clients: RemoteClientCache::default(),
+            copies_in_progress: Mutex::default(),
+            on_demand_pull_permits: Arc::new(Semaphore::new(ON_DEMAND_PULLS_MAX)),
+            early_pull_permits: Arc::new(Semaphore::new(EARLY_PULLS_MAX)),
         }
     }
 }
@@ -160,11 +160,11 @@ impl Default for Imports {
 pub struct Import {
     pub backend: Arc<dyn Backend>,
     pub metadata: Metadata,
-    pub shared: Arc<Imports>,
+    pub shared: Arc<SharedImportState>,
     pub bucket: Bucket,
     pub settings: Arc<ImportSettings>,
     /// Whether copies are made for the background job, rather than for a request.
-    pub is_job: bool,
+    pub is_background_job: bool,
 }
 
 /// Authorizes the import's own writes. None of them can commit after the import has ended, that is,
@@ -175,9 +175,9 @@ impl Authorize for Import {
             .bucket_settings(self.bucket.id)
             .documents
             .contains_key(IMPORT_DOCUMENT);
-        is_importing
-            .then(|| self.bucket.clone())
-            .ok_or_else(|| AccessError::ImportSource("the import has just ended".to_owned()))
+        is_importing.then(|| self.bucket.clone()).ok_or_else(|| {
+            AccessError::ImportSourceUnavailable("the import has just ended".to_owned())
+        })
     }
 }
 
@@ -203,13 +203,15 @@ impl Import {
     }
 
     async fn key_state(&self, key: &ObjectKey) -> Result<ImportedKey, ImportError> {
-        let state = self.state(std::slice::from_ref(key), &[]).await?;
+        let state = self
+            .query_import_state(std::slice::from_ref(key), &[])
+            .await?;
         Ok(state.keys.first().copied().unwrap_or_default())
     }
 
     /// Returns the import state of keys and prefixes. Each key is queried in its own metadata group
     /// and each prefix in all groups, with at most `LIST_KEYS_MAX` entries per query.
-    async fn state(
+    async fn query_import_state(
         &self,
         keys: &[ObjectKey],
         prefixes: &[String],
@@ -266,7 +268,7 @@ impl Import {
         };
         for ((_, _, indexes, first_prefix), response) in queries.into_iter().zip(responses) {
             let IndexResponse::ImportState(group_state) = response else {
-                return Err(OpError::unexpected("ImportState").into());
+                return Err(OpError::unexpected_response("ImportState").into());
             };
             for (index, key_state) in indexes.into_iter().zip(group_state.keys) {
                 state.keys[index] = key_state;
@@ -298,7 +300,7 @@ impl Import {
         };
         match self.query(GroupSelector::ForKey(key), query).await? {
             IndexResponse::Object(view) => Ok(view),
-            _ => Err(OpError::unexpected("Version")),
+            _ => Err(OpError::unexpected_response("Version")),
         }
     }
 

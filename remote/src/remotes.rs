@@ -24,7 +24,7 @@ const NAME_BYTES_MAX: usize = 63;
 const ATTEMPTS_MAX: usize = 10;
 /// The bucket settings that link a bucket to a remote. Each is a JSON object whose `remote` field
 /// holds the remote's name.
-const LINK_DOCUMENTS: [&str; 2] = [IMPORT_DOCUMENT, "replication"];
+const SETTINGS_WITH_REMOTE: [&str; 2] = [IMPORT_DOCUMENT, "replication"];
 
 /// A configured remote.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -88,7 +88,7 @@ impl Remote {
     /// Returns the buckets that import from or replicate to this remote.
     pub fn linked_buckets(&self, config: &Config) -> Vec<BucketName> {
         let mut bucket_names = Vec::new();
-        for document_name in LINK_DOCUMENTS {
+        for document_name in SETTINGS_WITH_REMOTE {
             for bucket in config.buckets_with_document(document_name).keys() {
                 let settings = config.bucket_settings(*bucket);
                 let link = settings
@@ -138,9 +138,9 @@ impl Remote {
 
 /// Caches one client, with its connection pool, for each remote in use.
 #[derive(Default)]
-pub struct Clients(Mutex<HashMap<String, (String, Arc<RemoteClient>)>>);
+pub struct RemoteClientCache(Mutex<HashMap<String, (String, Arc<RemoteClient>)>>);
 
-impl Clients {
+impl RemoteClientCache {
     /// Returns the client of a remote. The cached client is replaced when the remote's document
     /// changes.
     pub async fn get(
@@ -183,7 +183,7 @@ async fn set_document(
 ) -> Result<(), OpError> {
     for _ in 0..ATTEMPTS_MAX {
         let change = IdentityChange {
-            revision: metadata.refresh_config().await?.identities.revision,
+            expected_revision: metadata.refresh_config().await?.identities.revision,
             documents: vec![(format!("{DOCUMENT_PREFIX}{name}"), text.clone())],
             ..IdentityChange::default()
         };

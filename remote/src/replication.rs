@@ -16,11 +16,11 @@ mod source;
 mod transfer;
 mod upload;
 
-pub use destination::Checker;
+pub use destination::DestinationChecker;
 pub use source::Host;
 
-use lane::Lane;
-use source::Shared;
+use lane::QueueWorker;
+use source::SharedReplicationState;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -54,7 +54,7 @@ impl Drop for TaskGuard {
 
 /// Starts replicating, in cooperation with the cluster's other gateways.
 pub fn start(host: Arc<dyn Host>) -> TaskGuard {
-    let shared = Arc::new(Shared::new(host));
+    let shared = Arc::new(SharedReplicationState::new(host));
     TaskGuard(tokio::spawn(async move {
         tokio::join!(
             run_lanes(&shared),
@@ -63,7 +63,7 @@ pub fn start(host: Arc<dyn Host>) -> TaskGuard {
     }))
 }
 
-async fn run_lanes(shared: &Arc<Shared>) {
+async fn run_lanes(shared: &Arc<SharedReplicationState>) {
     let metadata = shared.host.metadata();
     let mut lanes = HashMap::<(MetaGroupId, BucketId), TaskGuard>::new();
     let (mut groups, mut assignment_expiry) = (Vec::new(), Instant::now());
@@ -92,7 +92,7 @@ async fn run_lanes(shared: &Arc<Shared>) {
             for (bucket, backlog) in buckets {
                 lanes.entry((group, bucket)).or_insert_with(|| {
                     TaskGuard(tokio::spawn(
-                        Lane::new(shared.clone(), group, bucket, backlog).run(),
+                        QueueWorker::new(shared.clone(), group, bucket, backlog).run(),
                     ))
                 });
             }

@@ -44,13 +44,13 @@ pub fn reconcile(mut status: ClusterStatus) -> ClusterStatus {
     for (node, reported_disks) in disks_by_node {
         let offline_reports = offline_disks.entry(*node).or_default();
         // A node reports an empty directory name for a disk that is no longer in its configuration.
-        let is_retired = |id: DiskId| {
+        let is_decommissioned = |id: DiskId| {
             let is_unconfigured = offline_reports
                 .iter()
                 .any(|report| report.disk == id && report.dir.is_empty());
             is_unconfigured && map.is_lost(id) && map.count_slots_referencing(&[id]) == 0
         };
-        reported_disks.retain(|disk| !is_retired(disk.disk));
+        reported_disks.retain(|disk| !is_decommissioned(disk.disk));
         offline_reports.retain(|report| reported_disks.iter().any(|disk| disk.disk == report.disk));
         for disk in reported_disks {
             // If other files fill the file system, the node's reported capacity can drop below the
@@ -61,15 +61,18 @@ pub fn reconcile(mut status: ClusterStatus) -> ClusterStatus {
                 .into_iter()
                 .flatten()
                 .find(|entry| entry.disk == disk.disk);
-            let busy_time =
+            let current_operation_time =
                 Duration::from_millis(disk_metrics.map_or(0, |disk_metrics| disk_metrics.busy_ms));
             let reason = match () {
                 () if !disk.healthy => continue,
                 () if map.is_lost(disk.disk) => {
                     "it was declared lost and must be replaced".to_owned()
                 }
-                () if busy_time > HANG_THRESHOLD.scaled() => {
-                    format!("an operation has hung for {} s", busy_time.as_secs())
+                () if current_operation_time > HANG_THRESHOLD.scaled() => {
+                    format!(
+                        "an operation has hung for {} s",
+                        current_operation_time.as_secs()
+                    )
                 }
                 () => continue,
             };
@@ -93,14 +96,12 @@ pub fn describe_offline_disks(status: &ClusterStatus) -> Vec<String> {
             .get(node)
             .map(Vec::as_slice)
             .unwrap_or_default();
-        let is_node_in_cluster = status
+        let is_node_not_out = status
             .map
             .nodes
             .get(node)
             .is_some_and(|node| node.state != NodeState::Out);
-        let unhealthy_disks = disks
-            .iter()
-            .filter(|disk| is_node_in_cluster && !disk.healthy);
+        let unhealthy_disks = disks.iter().filter(|disk| is_node_not_out && !disk.healthy);
         unhealthy_disks
             .map(|disk| describe_offline_disk(*node, disk.disk, offline_reports))
             .collect::<Vec<_>>()

@@ -4,12 +4,12 @@ use futures::future::join_all;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use tenfour_metadata_client::Metadata;
-use tenfour_metadata_client::api::index::Backlog;
+use tenfour_metadata_client::api::index::EventBacklog;
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
 
 /// Returns each notification target's backlog, summed over the metadata groups that respond.
 /// Returns an empty map if the cluster's feature level does not support events.
-pub async fn fetch_backlogs(metadata: &Metadata) -> BTreeMap<String, Backlog> {
+pub async fn fetch_backlogs(metadata: &Metadata) -> BTreeMap<String, EventBacklog> {
     let query = IndexQuery::Events {
         target: String::new(),
         limit: 0,
@@ -18,7 +18,7 @@ pub async fn fetch_backlogs(metadata: &Metadata) -> BTreeMap<String, Backlog> {
         .index_groups()
         .into_iter()
         .map(|group| metadata.query(group, query.clone()));
-    let mut totals = BTreeMap::<String, Backlog>::new();
+    let mut totals = BTreeMap::<String, EventBacklog>::new();
     for response in join_all(queries).await.into_iter().flatten() {
         let IndexResponse::Events(page) = response.response else {
             continue;
@@ -36,8 +36,8 @@ pub async fn fetch_backlogs(metadata: &Metadata) -> BTreeMap<String, Backlog> {
 }
 
 /// Formats a line for each target that has pending or dropped events, or a delivery error.
-pub fn to_text(backlogs: &BTreeMap<String, Backlog>) -> Vec<String> {
-    let needs_attention = |backlog: &&Backlog| {
+pub fn to_text(backlogs: &BTreeMap<String, EventBacklog>) -> Vec<String> {
+    let needs_attention = |backlog: &&EventBacklog| {
         backlog.pending > 0 || backlog.dropped > 0 || !backlog.error.is_empty()
     };
     let targets_to_report = backlogs
@@ -47,7 +47,7 @@ pub fn to_text(backlogs: &BTreeMap<String, Backlog>) -> Vec<String> {
         .map(
             |(
                 target,
-                Backlog {
+                EventBacklog {
                     pending: pending_count,
                     dropped,
                     error,
@@ -67,9 +67,9 @@ pub fn to_text(backlogs: &BTreeMap<String, Backlog>) -> Vec<String> {
         .collect()
 }
 
-pub fn as_json(backlogs: &BTreeMap<String, Backlog>) -> Value {
-    let to_json_entry = |(target, backlog): (&String, &Backlog)| {
-        let Backlog {
+pub fn as_json(backlogs: &BTreeMap<String, EventBacklog>) -> Value {
+    let backlog_to_json_entry = |(target, backlog): (&String, &EventBacklog)| {
+        let EventBacklog {
             pending: pending_count,
             dropped,
             error,
@@ -80,7 +80,7 @@ pub fn as_json(backlogs: &BTreeMap<String, Backlog>) -> Value {
             json!({ "waiting": pending_count, "dropped": dropped, "error": error }),
         )
     };
-    Value::Object(backlogs.iter().map(to_json_entry).collect())
+    Value::Object(backlogs.iter().map(backlog_to_json_entry).collect())
 }
 
 #[cfg(test)]
@@ -89,14 +89,14 @@ mod tests {
 
     #[test]
     fn event_targets_without_backlog_are_omitted() {
-        let lagging_backlog = Backlog {
+        let lagging_backlog = EventBacklog {
             pending: 3,
             error: "connection refused".into(),
-            ..Backlog::default()
+            ..EventBacklog::default()
         };
-        let empty_backlog = Backlog {
+        let empty_backlog = EventBacklog {
             delivered_below: 7,
-            ..Backlog::default()
+            ..EventBacklog::default()
         };
         let backlogs = BTreeMap::from([
             ("audit".to_owned(), lagging_backlog),

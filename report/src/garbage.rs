@@ -6,7 +6,7 @@ use tenfour_metadata_client::api::cluster::{ClusterStatus, GcProgress};
 
 /// Sums the progress of all nodes, except for `rounds` (completed collection passes), which is the
 /// minimum over the nodes.
-fn sum(status: &ClusterStatus) -> GcProgress {
+fn total_progress(status: &ClusterStatus) -> GcProgress {
     let mut total = GcProgress {
         rounds: u64::MAX,
         ..GcProgress::default()
@@ -33,7 +33,7 @@ fn sum(status: &ClusterStatus) -> GcProgress {
 
 /// Formats the garbage line of `tenfour status`, plus a line for each problem.
 pub fn to_text(status: &ClusterStatus) -> String {
-    let total = sum(status);
+    let total = total_progress(status);
     let to_mib = |bytes: u64| bytes as f64 / (1 << 20) as f64;
     let mut text = format!(
         "garbage: {} shards ({:.1} MiB) collected since the nodes started; {:.1} MiB of that is not yet \
@@ -70,23 +70,24 @@ fn reclamation_blockers(status: &ClusterStatus) -> (bool, Vec<&str>) {
 }
 
 /// Formats a line of `tenfour status` for each reason why deleted data is not freed yet.
-pub fn describe_waits(status: &ClusterStatus) -> Vec<String> {
-    let (waits_for_backup, gateways) = reclamation_blockers(status);
+pub fn describe_reclamation_blockers(status: &ClusterStatus) -> Vec<String> {
+    let (waits_for_backup, unresponsive_gateways) = reclamation_blockers(status);
     let backup_line = waits_for_backup.then(|| {
         "  the space of objects deleted or overwritten since the last metadata backup is freed \
          after the next backup (`tenfour admin backup-metadata` takes one now)"
             .to_owned()
     });
-    let gateway_lines = gateways.iter().map(|name| {
+    let gateway_lines = unresponsive_gateways.iter().map(|name| {
         format!("  space reclamation is blocked by the gateway {name:?}, which is not responding")
     });
     gateway_lines.chain(backup_line).collect()
 }
 
 pub fn as_json(status: &ClusterStatus) -> serde_json::Value {
-    let (total, (waits_for_backup, gateways)) = (sum(status), reclamation_blockers(status));
+    let (total, (waits_for_backup, unresponsive_gateways)) =
+        (total_progress(status), reclamation_blockers(status));
     json!({
-        "waits_for_backup": waits_for_backup, "waits_for_gateways": gateways,
+        "waits_for_backup": waits_for_backup, "waits_for_gateways": unresponsive_gateways,
         "rounds": total.rounds, "copies_buried": total.copies_tombstoned, "bytes_buried": total.bytes_tombstoned, "copies_open": total.copies_undecided,
         "copies_unknown": total.copies_unknown, "targets_barred": total.disks_suspended, "bytes_dead": total.bytes_dead, "bytes_moved": total.bytes_moved,
     })

@@ -45,7 +45,7 @@ pub fn leases(status: &ClusterStatus) -> impl Iterator<Item = GatewayLease<'_>> 
 }
 
 /// Formats a line of `tenfour status` for each gateway that has stopped sending heartbeats.
-pub fn describe_silent(status: &ClusterStatus) -> Vec<String> {
+pub fn describe_silent_gateways(status: &ClusterStatus) -> Vec<String> {
     let silent_leases = leases(status).filter(GatewayLease::is_silent);
     silent_leases.map(|lease| {
         format!(
@@ -76,7 +76,7 @@ mod tests {
             holders_silent_ms: BTreeMap::from([(LeaseId(1), 11_000), (LeaseId(2), 7_200_000)]),
             ..ClusterStatus::default()
         };
-        let lines = describe_silent(&status);
+        let lines = describe_silent_gateways(&status);
         assert_eq!(lines.len(), 1, "{lines:?}");
         assert!(
             lines[0].contains("gateway \"gone\" has not responded for 2 h"),

@@ -65,14 +65,14 @@ pub fn silent_nodes(
 
 /// Whether some placement group has too few disks in service to read its stripes. `widest` is the
 /// widest stripe shape in use.
-pub fn is_unreadable(map: &ClusterMap, widest: Shape) -> bool {
+pub fn has_unreadable_placement_group(map: &ClusterMap, widest: Shape) -> bool {
     !map.groups.is_empty() && map.tolerance(widest).is_none()
 }
 
 /// Returns how many arbitrary node failures stripes of this shape will tolerate once rebalancing
 /// has finished and all nodes are up.
 pub fn planned_node_tolerance(map: &ClusterMap, shape: Shape) -> Option<usize> {
-    let groups = rebalance(&map.groups, map);
+    let rebalanced_groups = rebalance(&map.groups, map);
     let group_tolerance = |group: &PlacementGroup| {
         node_tolerance(
             shape
@@ -81,17 +81,21 @@ pub fn planned_node_tolerance(map: &ClusterMap, shape: Shape) -> Option<usize> {
             shape,
         )
     };
-    groups.iter().map(group_tolerance).min().flatten()
+    rebalanced_groups
+        .iter()
+        .map(group_tolerance)
+        .min()
+        .flatten()
 }
 
 /// Returns a node's state as shown to operators.
 pub fn state_label(map: &ClusterMap, id: NodeId) -> &'static str {
     let disks = || map.disks.iter().filter(|(_, disk)| disk.node == id);
     let are_all_disks_in_state = |state| {
-        let mut remaining_disks = disks()
+        let mut disks_not_lost = disks()
             .filter(|(_, disk)| disk.state != DiskState::Poisoned)
             .peekable();
-        remaining_disks.peek().is_some() && remaining_disks.all(|(_, disk)| disk.state == state)
+        disks_not_lost.peek().is_some() && disks_not_lost.all(|(_, disk)| disk.state == state)
     };
     match map.nodes.get(&id).map(|node| node.state) {
         Some(NodeState::Up) if are_all_disks_in_state(DiskState::Held) => "waiting",

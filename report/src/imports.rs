@@ -39,19 +39,21 @@ pub async fn fetch(metadata: &Metadata) -> Vec<ImportStatus> {
             .await;
         let settings = config.bucket_settings(bucket.id);
         let document = settings.documents.get(IMPORT_DOCUMENT);
-        let link: Value = document
+        let import_settings: Value = document
             .and_then(|text| serde_json::from_str(text).ok())
             .unwrap_or_default();
         let source = ["remote", "bucket"]
-            .map(|field| link[field].as_str().unwrap_or_default())
+            .map(|field| import_settings[field].as_str().unwrap_or_default())
             .join("/");
-        let started_ms = link["pass"].as_u64().unwrap_or_default();
+        let pass_started_ms = import_settings["pass"].as_u64().unwrap_or_default();
         let progress = match response.map(|response| response.response) {
-            Ok(IndexResponse::ImportProgress(Some(progress))) if progress.pass == started_ms => {
+            Ok(IndexResponse::ImportProgress(Some(progress)))
+                if progress.pass == pass_started_ms =>
+            {
                 *progress
             }
             Ok(_) => ImportProgress {
-                updated_ms: started_ms,
+                updated_ms: pass_started_ms,
                 ..ImportProgress::default()
             },
             Err(error) => ImportProgress {
@@ -77,7 +79,7 @@ impl ImportStatus {
         match self.progress.copied.is_done {
             true if self.progress.failed_keys > 0 || self.vanished_versions() > 0 => "incomplete",
             true => "copied",
-            false if self.interruption().is_some() => "interrupted",
+            false if self.interruption_reason().is_some() => "interrupted",
             false => "copying",
         }
     }
@@ -94,7 +96,7 @@ impl ImportStatus {
         }
     }
 
-    fn interruption(&self) -> Option<&str> {
+    fn interruption_reason(&self) -> Option<&str> {
         let ImportProgress {
             error,
             updated_ms,
@@ -114,7 +116,7 @@ impl ImportStatus {
     pub fn problem(&self) -> Option<String> {
         let (bucket, failed_keys) = (&self.bucket, self.progress.failed_keys);
         let vanished_versions = self.vanished_versions();
-        match self.interruption() {
+        match self.interruption_reason() {
             Some(reason) => Some(format!("the import into {bucket} is interrupted: {reason}")),
             None if failed_keys > 0 => Some(format!("the import into {bucket} failed for {failed_keys} of the keys; `tenfour import status` lists them")),
             None => (vanished_versions > 0).then(|| format!("the source of the import into {bucket} has {vanished_versions} fewer versions than were counted; check the source, then run `tenfour import start` again")),
@@ -135,21 +137,21 @@ impl ImportStatus {
             bytes_per_second,
             ..
         } = &self.progress;
-        let by_bytes = counted
+        let estimate_from_bytes = counted
             .bytes
             .saturating_sub(self.done_bytes())
             .checked_div(*bytes_per_second);
-        let by_versions = counted
+        let estimate_from_versions = counted
             .versions
             .saturating_sub(copied.versions)
             .checked_div(*versions_per_second);
-        by_bytes
-            .or(by_versions)
+        estimate_from_bytes
+            .or(estimate_from_versions)
             .filter(|_| counted.is_done && self.state() == "copying")
     }
 
     /// Returns the percentage of bytes copied, or `None` until the source has been fully counted.
-    pub fn percent(&self) -> Option<u64> {
+    pub fn percent_done(&self) -> Option<u64> {
         let ImportProgress {
             counted, copied, ..
         } = &self.progress;
@@ -167,9 +169,9 @@ impl ImportStatus {
             bytes_per_second,
             ..
         } = &self.progress;
-        let at_least = if counted.is_done { "" } else { "at least " };
+        let lower_bound_prefix = if counted.is_done { "" } else { "at least " };
         let mut text = format!(
-            "import {} into {}: {}, {} of {at_least}{} versions, {} of {at_least}{}",
+            "import {} into {}: {}, {} of {lower_bound_prefix}{} versions, {} of {lower_bound_prefix}{}",
             self.source,
             self.bucket,
             self.state(),
@@ -179,7 +181,7 @@ impl ImportStatus {
             ByteSize(counted.bytes.max(self.done_bytes())),
         );
         if self.state() == "copying" {
-            text.extend(self.percent().map(|percent| format!(" ({percent} %)")));
+            text.extend(self.percent_done().map(|percent| format!(" ({percent} %)")));
             text.push_str(&format!(", {}/s", ByteSize(*bytes_per_second)));
             text.extend(
                 self.seconds_left()
@@ -192,10 +194,10 @@ impl ImportStatus {
     pub fn as_json(&self) -> Value {
         let progress = &self.progress;
         json!({
-            "bucket": self.bucket.as_str(), "source": self.source, "state": self.state(), "error": self.interruption(),
+            "bucket": self.bucket.as_str(), "source": self.source, "state": self.state(), "error": self.interruption_reason(),
             "versions_done": progress.copied.versions, "bytes_done": self.done_bytes(),
             "versions_total": progress.counted.versions, "bytes_total": progress.counted.bytes, "is_counted": progress.counted.is_done,
-            "percent": self.percent(), "bytes_per_second": progress.bytes_per_second, "seconds_left": self.seconds_left(),
+            "percent": self.percent_done(), "bytes_per_second": progress.bytes_per_second, "seconds_left": self.seconds_left(),
             "failed_keys": progress.failed_keys,
             "failures": progress.failures.iter().map(|(key, reason)| json!({ "key": key, "reason": reason })).collect::<Vec<_>>(),
         })
@@ -208,7 +210,7 @@ mod tests {
     use tenfour_metadata_client::api::index::ImportScan;
 
     #[test]
-    fn estimate_needs_a_count_and_a_running_job() {
+    fn time_estimate_requires_counted_source_and_running_import() {
         let scan = |bytes, is_done| ImportScan {
             bytes,
             is_done,
@@ -221,25 +223,29 @@ mod tests {
             bytes_per_second: 20,
             ..ImportProgress::default()
         };
-        let status = |progress| ImportStatus {
+        let import_status = |progress| ImportStatus {
             bucket: BucketName::new("photos").unwrap(),
             source: "old/photos".to_owned(),
             progress,
         };
-        let running = status(progress.clone());
+        let running = import_status(progress.clone());
         assert_eq!(
-            (running.seconds_left(), running.percent(), running.problem()),
+            (
+                running.seconds_left(),
+                running.percent_done(),
+                running.problem()
+            ),
             (Some(30), Some(40), None)
         );
         assert_eq!(
-            status(ImportProgress {
+            import_status(ImportProgress {
                 counted: scan(1000, false),
                 ..progress.clone()
             })
             .seconds_left(),
             None
         );
-        let shrunk = status(ImportProgress {
+        let shrunk = import_status(ImportProgress {
             counted: ImportScan {
                 versions: 7,
                 ..scan(0, true)
@@ -252,7 +258,7 @@ mod tests {
             ("incomplete", 7)
         );
         assert!(shrunk.problem().is_some());
-        let stalled = status(ImportProgress {
+        let stalled = import_status(ImportProgress {
             updated_ms: 1,
             ..progress
         });

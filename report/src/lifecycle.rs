@@ -43,13 +43,13 @@ impl LifecycleProgress {
 
     /// Returns the scheduled start (a midnight) of the latest scan, in milliseconds since the Unix
     /// epoch.
-    pub fn midnight_ms(&self) -> Option<u64> {
+    pub fn latest_scan_start_ms(&self) -> Option<u64> {
         self.scans.iter().map(|scan| scan.midnight_ms).max()
     }
 
     /// Returns the number of groups that have finished the latest scan.
     pub fn finished_group_count(&self) -> usize {
-        let latest_midnight_ms = self.midnight_ms();
+        let latest_midnight_ms = self.latest_scan_start_ms();
         self.scans
             .iter()
             .filter(|scan| scan.is_done && Some(scan.midnight_ms) == latest_midnight_ms)
@@ -57,7 +57,7 @@ impl LifecycleProgress {
     }
 
     fn sum_latest_scan(&self, get_field: impl Fn(&LifecycleScanProgress) -> u64) -> u64 {
-        let latest_midnight_ms = self.midnight_ms();
+        let latest_midnight_ms = self.latest_scan_start_ms();
         self.scans
             .iter()
             .filter(|scan| Some(scan.midnight_ms) == latest_midnight_ms)
@@ -68,7 +68,7 @@ impl LifecycleProgress {
     /// Formats the lifecycle line of `tenfour status`, or returns `None` before the first scan.
     /// `format_date` formats milliseconds since the Unix epoch.
     pub fn to_text(&self, format_date: impl Fn(u64) -> String) -> Option<String> {
-        let midnight = format_date(self.midnight_ms()?);
+        let scan_date = format_date(self.latest_scan_start_ms()?);
         let (done_group_count, total_group_count) = (self.finished_group_count(), self.group_count);
         let progress = if done_group_count == total_group_count {
             "done".to_owned()
@@ -76,7 +76,7 @@ impl LifecycleProgress {
             format!("{done_group_count} of {total_group_count} groups done")
         };
         Some(format!(
-            "lifecycle: scan of {midnight}: {progress}, {} versions and uploads scanned, {} \
+            "lifecycle: scan of {scan_date}: {progress}, {} versions and uploads scanned, {} \
              removed",
             self.sum_latest_scan(|group_scan| group_scan.rows),
             self.sum_latest_scan(|group_scan| group_scan.removed)
@@ -84,7 +84,7 @@ impl LifecycleProgress {
     }
 
     pub fn as_json(&self) -> Value {
-        json!(self.midnight_ms().map(|midnight_ms| json!({
+        json!(self.latest_scan_start_ms().map(|midnight_ms| json!({
             "midnight_ms": midnight_ms, "groups": self.group_count, "groups_done": self.finished_group_count(),
             "rows": self.sum_latest_scan(|group_scan| group_scan.rows), "removed": self.sum_latest_scan(|group_scan| group_scan.removed),
         })))

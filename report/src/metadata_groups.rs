@@ -6,7 +6,7 @@ use tenfour_types::MetaGroupId;
 
 /// A group's status as seen by its leader, or by another replica if it has no leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct MetadataGroup {
+pub struct MetadataGroupHealth {
     pub group: MetaGroupId,
     /// The leader's replica id.
     pub leader: Option<u64>,
@@ -22,9 +22,10 @@ pub struct MetadataGroup {
     pub voters_catching_up: usize,
 }
 
-impl MetadataGroup {
+impl MetadataGroupHealth {
     fn new(status: &MetadataStatus, group: &GroupStatus) -> Self {
-        let (voters_up_to_date, voters_catching_up) = status.count_voters(group);
+        let (voters_up_to_date, voters_catching_up) =
+            status.count_current_and_lagging_voters(group);
         Self {
             group: group.group,
             leader: status.leader(group.group),
@@ -67,10 +68,10 @@ impl MetadataGroup {
     }
 }
 
-pub fn groups(status: &MetadataStatus) -> impl Iterator<Item = MetadataGroup> {
+pub fn groups(status: &MetadataStatus) -> impl Iterator<Item = MetadataGroupHealth> {
     status
         .groups()
-        .map(|group| MetadataGroup::new(status, group))
+        .map(|group| MetadataGroupHealth::new(status, group))
 }
 
 #[cfg(test)]
@@ -106,7 +107,7 @@ mod tests {
                 unreachable: Vec::new(),
             };
             let format_leader_and_term =
-                |group: MetadataGroup| format!("{} {}", group.leader_text(), group.term);
+                |group: MetadataGroupHealth| format!("{} {}", group.leader_text(), group.term);
             groups(&status)
                 .map(format_leader_and_term)
                 .collect::<Vec<_>>()
@@ -124,7 +125,7 @@ mod tests {
 
     #[test]
     fn json_has_numbers_alongside_text() {
-        let group = MetadataGroup {
+        let group = MetadataGroupHealth {
             group: MetaGroupId(2),
             leader: Some(3),
             term: 7,
@@ -138,7 +139,7 @@ mod tests {
             "voters": "2 of 3, 1 catching up", "group_id": 2, "leader_id": 3, "voters_total": 3, "voters_there": 2, "voters_behind": 1,
         });
         assert_eq!(group.as_json(), expected);
-        let leaderless_json = MetadataGroup {
+        let leaderless_json = MetadataGroupHealth {
             leader: None,
             ..group
         }

@@ -7,7 +7,7 @@
 
 use crate::health::{effective_map, silent_nodes};
 use crate::imports::{self, ImportStatus};
-use crate::replication::{self, Replication};
+use crate::replication::{self, ReplicationByBucket};
 use crate::shapes::Shapes;
 use crate::stripes::{StripeRedundancy, is_responsive};
 use crate::{ReportError, cluster_status, events};
@@ -15,7 +15,7 @@ use futures::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tenfour_metadata_client::api::cluster::ClusterStatus;
-use tenfour_metadata_client::api::index::Backlog;
+use tenfour_metadata_client::api::index::EventBacklog;
 use tenfour_metadata_client::{Metadata, MetadataStatus};
 use tenfour_placement::{ClusterMap, NodeState, Tolerance};
 use tenfour_types::limits::NODE_HEARTBEAT_MS;
@@ -96,9 +96,9 @@ pub struct Health {
     /// Metadata groups that did not serve a read before the timeout.
     pub unavailable_groups: Vec<MetaGroupId>,
     /// Undelivered events, by notification target.
-    pub event_backlogs: BTreeMap<String, Backlog>,
+    pub event_backlogs: BTreeMap<String, EventBacklog>,
     /// The replication queues; `None` if they could not be read.
-    pub replication: Option<Replication>,
+    pub replication: Option<ReplicationByBucket>,
     pub imports: Vec<ImportStatus>,
 }
 
@@ -109,7 +109,7 @@ impl Health {
         let (
             heartbeats_result,
             replica_status_result,
-            has_responded_by_group,
+            responsiveness_per_group,
             backlogs_result,
             replication_result,
         ) = futures::join!(
@@ -129,7 +129,7 @@ impl Health {
             Shapes::fetch(metadata, &status.map),
         )
         .await;
-        let shapes = shapes.unwrap_or_else(|_| Shapes::unknown(&status.map));
+        let shapes = shapes.unwrap_or_else(|_| Shapes::assume_worst_case(&status.map));
         let mut health =
             Self::new(status, silent_nodes, replica_status_result?).with_shapes(shapes);
         health.event_backlogs = backlogs_result.unwrap_or_default();
@@ -138,7 +138,7 @@ impl Health {
             .await
             .unwrap_or_default();
         let mut available_groups = Vec::new();
-        for (group, has_responded) in groups.into_iter().zip(has_responded_by_group) {
+        for (group, has_responded) in groups.into_iter().zip(responsiveness_per_group) {
             let group_list = if has_responded {
                 &mut available_groups
             } else {
@@ -157,7 +157,7 @@ impl Health {
         )
         .await;
         if !health.unavailable_groups.is_empty() {
-            (stripes.is_complete, stripes.has_exact_counts) = (false, false);
+            (stripes.has_scanned_all_misplaced, stripes.has_exact_counts) = (false, false);
         }
         Ok(health.with_stripes(stripes))
     }
@@ -167,7 +167,7 @@ impl Health {
     pub fn new(
         status: ClusterStatus,
         silent_nodes: BTreeSet<NodeId>,
-        metadata: MetadataStatus,
+        metadata_status: MetadataStatus,
     ) -> Self {
         let mut map = effective_map(&status);
         let silent_map_nodes = map
@@ -175,23 +175,23 @@ impl Health {
             .iter_mut()
             .filter(|(id, _)| silent_nodes.contains(id));
         silent_map_nodes.for_each(|(_, node)| node.state = NodeState::Down);
-        let shapes = Shapes::settled(&status.map);
+        let shapes = Shapes::assume_none_wider(&status.map);
         Self {
             tolerance: map.tolerance(shapes.widest),
             shapes,
             stripes: StripeRedundancy {
-                is_complete: true,
+                has_scanned_all_misplaced: true,
                 has_exact_counts: true,
                 ..StripeRedundancy::default()
             },
             unavailable_groups: Vec::new(),
             event_backlogs: BTreeMap::new(),
-            replication: Some(Replication::new()),
+            replication: Some(ReplicationByBucket::new()),
             imports: Vec::new(),
             status,
             silent_nodes,
             effective_map: map,
-            metadata,
+            metadata: metadata_status,
         }
     }
 
@@ -232,12 +232,12 @@ impl Health {
     }
 
     /// Whether every voter of every metadata group responds and has caught up.
-    pub fn has_all_replicas(&self) -> bool {
+    pub fn are_all_replicas_up_to_date(&self) -> bool {
         let Self { metadata, .. } = self;
         metadata.unreachable.is_empty()
-            && metadata
-                .groups()
-                .all(|group| metadata.count_voters(group).0 == group.voters.len())
+            && metadata.groups().all(|group| {
+                metadata.count_current_and_lagging_voters(group).0 == group.voters.len()
+            })
     }
 }
 

@@ -5,7 +5,7 @@
 //! nodes or lose objects is rejected with a reason, unless the operator passes an override flag.
 
 use crate::ReportError;
-use crate::health::{is_unreadable, planned_node_tolerance};
+use crate::health::{has_unreadable_placement_group, planned_node_tolerance};
 use crate::shapes::Shapes;
 use crate::stripes::{count_misplaced_shards, stored_bytes};
 use crate::units::ByteSize;
@@ -97,7 +97,7 @@ pub async fn add(metadata: &Metadata, node_ids: Vec<NodeId>) -> Result<String, N
     let map = metadata.refresh_map().await?;
     Ok(format!(
         "{node_list} let in: {} of {} slots will move; `tenfour status` shows the progress",
-        pending_slots(&map),
+        pending_slot_move_count(&map),
         total_slot_count(&map)
     ))
 }
@@ -109,14 +109,14 @@ pub async fn drain(
     force: bool,
 ) -> Result<String, NodeActionError> {
     let node_number = node.0;
-    let override_error = |reason: String| NodeActionError::NeedsOverride {
+    let needs_force_error = |reason: String| NodeActionError::NeedsOverride {
         reason,
         flag: OverrideFlag::Force,
     };
     let map = metadata.refresh_map().await?;
     node_state(&map, node)?;
-    let mut drained_map = (*map).clone();
-    let disks = drained_map
+    let mut map_after_drain = (*map).clone();
+    let disks = map_after_drain
         .disks
         .values_mut()
         .filter(|disk| disk.node == node);
@@ -124,22 +124,24 @@ pub async fn drain(
     // Use the widest shape in use. New stripes may become narrower after the drain, but stored
     // stripes keep their shape until they are restriped.
     let widest_shape = Shapes::fetch(metadata, &map).await.widest;
-    let (current_tolerance, drained_tolerance) = (
+    let (current_tolerance, tolerance_after_drain) = (
         planned_node_tolerance(&map, widest_shape),
-        planned_node_tolerance(&drained_map, widest_shape),
+        planned_node_tolerance(&map_after_drain, widest_shape),
     );
-    if drained_tolerance < current_tolerance && !force {
-        return Err(override_error(format!(
+    if tolerance_after_drain < current_tolerance && !force {
+        return Err(needs_force_error(format!(
             "without node {node_number}, some objects would survive the loss of {} nodes instead of \
              {}: add a node first",
-            drained_tolerance.map_or("no".to_owned(), |tolerance| tolerance.to_string()),
+            tolerance_after_drain.map_or("no".to_owned(), |tolerance| tolerance.to_string()),
             current_tolerance.unwrap_or(0)
         )));
     }
-    let (used_bytes, capacity_bytes) =
-        (stored_bytes(metadata).await?, usable_capacity(&drained_map));
+    let (used_bytes, capacity_bytes) = (
+        stored_bytes(metadata).await?,
+        usable_capacity(&map_after_drain),
+    );
     if used_bytes > capacity_bytes / 100 * FILL_PERCENT_MAX && !force {
-        return Err(override_error(format!(
+        return Err(needs_force_error(format!(
             "the other nodes would be too full: their capacity is {}, and the cluster stores {}; add a node first",
             ByteSize(capacity_bytes),
             ByteSize(used_bytes)
@@ -234,7 +236,9 @@ pub async fn declare_lost(
              is only for a node that is lost with its disks"
         )));
     }
-    if !accept_loss && is_unreadable(&map, Shapes::fetch(metadata, &map).await.widest) {
+    if !accept_loss
+        && has_unreadable_placement_group(&map, Shapes::fetch(metadata, &map).await.widest)
+    {
         let reason = format!(
             "without node {node_number}, some objects have too few shards and would be lost \
              permanently. Start the other nodes that are down first"
@@ -289,7 +293,7 @@ pub async fn close(metadata: &Metadata, node: NodeId) -> Result<Vec<DiskId>, Nod
             ))
         });
     }
-    commit_cluster_command(metadata, ClusterCommand::CloseNode { node }).await?;
+    commit_cluster_command(metadata, ClusterCommand::CloseNodeToWrites { node }).await?;
     Ok(disks)
 }
 
@@ -366,8 +370,8 @@ pub fn node_disks(map: &ClusterMap, node: NodeId) -> Vec<DiskId> {
 
 /// Returns the number of placement group slots that must move to another disk but have not started
 /// moving yet.
-pub fn pending_slots(map: &ClusterMap) -> usize {
-    next_moves(map, 0).remaining
+pub fn pending_slot_move_count(map: &ClusterMap) -> usize {
+    next_moves(map, 0).unstarted_count
 }
 
 /// Formats node numbers as `node 3` or `nodes 3, 4`.
@@ -405,7 +409,7 @@ mod tests {
 
     #[test]
     fn down_node_is_not_leaving() {
-        let is_leaving_in_states = |node_state, disk_state| {
+        let is_leaving_given = |node_state, disk_state| {
             let node = Node {
                 endpoints: Vec::new(),
                 rack: "rack-1".to_owned(),
@@ -424,12 +428,12 @@ mod tests {
             is_leaving(&map, NodeId(1))
         };
         assert!(
-            !is_leaving_in_states(NodeState::Up, DiskState::Up)
-                && !is_leaving_in_states(NodeState::Down, DiskState::Up)
+            !is_leaving_given(NodeState::Up, DiskState::Up)
+                && !is_leaving_given(NodeState::Down, DiskState::Up)
         );
         assert!(
-            is_leaving_in_states(NodeState::Out, DiskState::Up)
-                && is_leaving_in_states(NodeState::Down, DiskState::Draining)
+            is_leaving_given(NodeState::Out, DiskState::Up)
+                && is_leaving_given(NodeState::Down, DiskState::Draining)
         );
     }
 

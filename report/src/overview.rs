@@ -6,7 +6,7 @@ use crate::imports::ImportStatus;
 use crate::lifecycle::LifecycleProgress;
 use crate::metadata_groups::groups;
 use crate::model::{Health, TimeBudget};
-use crate::rebalancing::{RemainingMoves, pending_nodes};
+use crate::rebalancing::{RemainingMoves, nodes_awaiting_admission};
 use crate::space::SpaceUsage;
 use crate::verdict::Verdict;
 use crate::{
@@ -121,14 +121,14 @@ impl Overview {
             "epoch": map.epoch.0,
             "level": self.feature_level.level,
             "groups": map.groups.len(),
-            "groups_at_full_width": effective_map.groups_at_full_width(),
+            "groups_at_full_width": effective_map.healthy_group_count(),
             "nodes_that_may_be_lost": tolerance.map(|tolerance| tolerance.nodes),
             "disks_that_may_be_lost": tolerance.map(|tolerance| tolerance.disks),
             "metadata_replicas_that_may_be_lost": self.health.tolerated_replica_failures(),
             "stripes_below_full_width": stripes.degraded_count,
             "stripes_unreadable": stripes.unreadable_count,
             "worst_stripe_survives": stripes.worst_tolerance.map(|worst| worst.nodes),
-            "stripes_counted_all": stripes.is_complete,
+            "stripes_counted_all": stripes.has_scanned_all_misplaced,
             "stripe_counts_exact": stripes.has_exact_counts,
             "stripe_shape": self.health.shapes.as_json(map),
             "space": space::as_json(status),
@@ -137,7 +137,7 @@ impl Overview {
             "scrub": scrub::as_json(&scrub::sum(status)),
             "rebalancing": self.remaining_moves.as_json(),
             "node_out_after_ms": status.node_out_after_ms,
-            "waiting": pending_nodes(map),
+            "waiting": nodes_awaiting_admission(map),
             "handles": handles::as_json(status),
             "leases": gateways::as_json(status),
             "metadata_backup": backups::as_json(&self.backups),

@@ -29,7 +29,7 @@ pub struct RemainingMoves {
 impl RemainingMoves {
     /// Queries the cluster. Scans the stripes only if there are slots to move.
     pub async fn fetch(metadata: &Metadata, map: &ClusterMap) -> Result<Self, ReportError> {
-        Self::build(metadata, map, None).await
+        Self::fetch_with_total_bytes(metadata, map, None).await
     }
 
     /// Like `fetch`, but takes the cluster's stored bytes from `total_bytes` instead of scanning
@@ -39,15 +39,16 @@ impl RemainingMoves {
         map: &ClusterMap,
         total_bytes: u64,
     ) -> Result<Self, ReportError> {
-        Self::build(metadata, map, Some(total_bytes)).await
+        Self::fetch_with_total_bytes(metadata, map, Some(total_bytes)).await
     }
 
-    async fn build(
+    async fn fetch_with_total_bytes(
         metadata: &Metadata,
         map: &ClusterMap,
         total_bytes: Option<u64>,
     ) -> Result<Self, ReportError> {
-        let (moving_slots, waiting_slots) = (map.slots_moving(), next_moves(map, 0).remaining);
+        let (moving_slots, waiting_slots) =
+            (map.moving_slot_count(), next_moves(map, 0).unstarted_count);
         if moving_slots + waiting_slots == 0 {
             return Ok(Self::default());
         }
@@ -115,7 +116,7 @@ pub async fn fetch_rates(metadata: &Metadata) -> Result<Rebalancing, ReportError
 }
 
 /// Returns the nodes with disks that are waiting for admission.
-pub fn pending_nodes(map: &ClusterMap) -> Vec<NodeId> {
+pub fn nodes_awaiting_admission(map: &ClusterMap) -> Vec<NodeId> {
     let pending_disks = map
         .disks
         .values()
@@ -128,8 +129,8 @@ pub fn pending_nodes(map: &ClusterMap) -> Vec<NodeId> {
 }
 
 /// Returns a reminder about nodes that are waiting for admission, if any.
-pub fn describe_pending_nodes(map: &ClusterMap) -> Option<String> {
-    let node_numbers: Vec<String> = pending_nodes(map)
+pub fn describe_nodes_awaiting_admission(map: &ClusterMap) -> Option<String> {
+    let node_numbers: Vec<String> = nodes_awaiting_admission(map)
         .iter()
         .map(|node| node.0.to_string())
         .collect();

@@ -56,7 +56,7 @@ pub fn seconds_left(status: &ClusterStatus) -> Option<u64> {
 /// Returns the line for `tenfour status`.
 pub fn to_text(status: &ClusterStatus) -> String {
     let total = sum(status);
-    let node_count = status
+    let repairing_node_count = status
         .repair
         .values()
         .filter(|progress| progress.shards_left > 0)
@@ -76,7 +76,7 @@ pub fn to_text(status: &ClusterStatus) -> String {
             down_nodes.join(", ")
         ),
         shards_left => format!(
-            "{shards_left} shards left on {node_count} nodes, {:.1} MiB/s now",
+            "{shards_left} shards left on {repairing_node_count} nodes, {:.1} MiB/s now",
             to_mib(total.bytes_per_second)
         ),
     };

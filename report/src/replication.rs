@@ -12,7 +12,7 @@ use tenfour_types::BucketId;
 
 /// `tenfour status` warns when a pending change is older than this. The alert
 /// `TenfourReplicationBehind` uses the same threshold.
-const LATE_SECONDS: u64 = 900;
+const LAG_WARNING_SECONDS: u64 = 900;
 
 /// A bucket's replication queue, summed over the metadata groups.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -29,31 +29,39 @@ pub struct BucketReplication {
 }
 
 /// The replicated buckets, by name.
-pub type Replication = BTreeMap<String, BucketReplication>;
+pub type ReplicationByBucket = BTreeMap<String, BucketReplication>;
 
 /// Returns the replication queue of each replicated bucket. Queries the metadata groups only if
 /// there is such a bucket.
-pub async fn fetch(metadata: &Metadata) -> Result<Replication, ReportError> {
+pub async fn fetch(metadata: &Metadata) -> Result<ReplicationByBucket, ReportError> {
     let config = metadata.refresh_config().await?;
     let bucket_ids = config.buckets_with_document(DOCUMENT_NAME);
     if bucket_ids.is_empty() {
-        return Ok(Replication::new());
+        return Ok(ReplicationByBucket::new());
     }
     let groups = metadata.index_groups();
     let queries = groups
         .iter()
         .map(|group| metadata.replication_backlogs(*group));
     let mut backlogs = BTreeMap::<BucketId, Vec<BacklogView>>::new();
-    for view in try_join_all(queries).await?.into_iter().flatten() {
-        backlogs.entry(view.bucket).or_default().push(view);
+    for group_backlog in try_join_all(queries).await?.into_iter().flatten() {
+        backlogs
+            .entry(group_backlog.bucket)
+            .or_default()
+            .push(group_backlog);
     }
     let (buckets, now_ms) = (config.buckets.values(), now_ms());
     Ok(buckets
         .filter(|bucket| bucket_ids.contains_key(&bucket.id))
         .map(|bucket| {
-            let views = backlogs.remove(&bucket.id).unwrap_or_default();
+            let group_backlogs = backlogs.remove(&bucket.id).unwrap_or_default();
             let scan_id = requested_scan_id(&config.bucket_settings(bucket.id));
-            let total = BucketReplication::sum(&views, groups.len(), scan_id, now_ms);
+            let total = BucketReplication::from_group_backlogs(
+                &group_backlogs,
+                groups.len(),
+                scan_id,
+                now_ms,
+            );
             (bucket.name.to_string(), total)
         })
         .collect())
@@ -70,24 +78,32 @@ fn requested_scan_id(settings: &BucketSettings) -> u64 {
 }
 
 impl BucketReplication {
-    fn sum(views: &[BacklogView], group_count: usize, scan_id: u64, now_ms: u64) -> Self {
-        let oldest_ms = views.iter().filter_map(|view| view.oldest_pending_ms).min();
+    fn from_group_backlogs(
+        group_backlogs: &[BacklogView],
+        group_count: usize,
+        requested_id: u64,
+        now_ms: u64,
+    ) -> Self {
+        let oldest_ms = group_backlogs
+            .iter()
+            .filter_map(|view| view.oldest_pending_ms)
+            .min();
         let mut total = Self {
             oldest_pending_seconds: now_ms.saturating_sub(oldest_ms.unwrap_or(now_ms)) / 1000,
             // A group creates the bucket's backlog no later than the first step of its scan, so a
             // group without a backlog has not started scanning.
-            is_scanning: views.len() < group_count,
+            is_scanning: group_backlogs.len() < group_count,
             ..Self::default()
         };
-        for BacklogView { backlog, .. } in views {
-            for (sum, count) in [
+        for BacklogView { backlog, .. } in group_backlogs {
+            for (total_count, count) in [
                 (&mut total.pending, backlog.pending),
                 (&mut total.failed, backlog.failed),
             ] {
-                sum.versions += count.versions;
-                sum.bytes = sum.bytes.saturating_add(count.bytes);
+                total_count.versions += count.versions;
+                total_count.bytes = total_count.bytes.saturating_add(count.bytes);
             }
-            total.is_scanning |= !backlog.has_finished(scan_id);
+            total.is_scanning |= !backlog.has_finished(requested_id);
             if total.error.is_empty() {
                 total.error.clone_from(&backlog.error);
             }
@@ -98,7 +114,7 @@ impl BucketReplication {
     pub fn needs_attention(&self) -> bool {
         !self.error.is_empty()
             || self.failed.versions > 0
-            || self.oldest_pending_seconds > LATE_SECONDS
+            || self.oldest_pending_seconds > LAG_WARNING_SECONDS
     }
 
     pub fn is_up_to_date(&self) -> bool {
@@ -150,14 +166,14 @@ impl BucketReplication {
 }
 
 /// Formats a line for each bucket whose destination is behind.
-pub fn to_text(replication: &Replication) -> impl Iterator<Item = String> {
+pub fn to_text(replication: &ReplicationByBucket) -> impl Iterator<Item = String> {
     replication
         .iter()
         .filter(|(_, bucket)| !bucket.is_up_to_date())
         .map(|(name, bucket)| format!("replication of {name}: {}", bucket.describe()))
 }
 
-pub fn as_json(replication: &Replication) -> Value {
+pub fn as_json(replication: &ReplicationByBucket) -> Value {
     let entries = replication.iter();
     Value::Object(
         entries
@@ -171,7 +187,7 @@ mod tests {
     use super::*;
     use tenfour_metadata_client::api::index::replication::ReplicationBacklog;
 
-    fn view(oldest_pending_ms: u64) -> BacklogView {
+    fn group_backlog_pending_since(oldest_pending_ms: u64) -> BacklogView {
         let backlog = ReplicationBacklog {
             pending: TaskCount {
                 versions: 2,
@@ -189,19 +205,25 @@ mod tests {
 
     #[test]
     fn oldest_change_of_any_group_decides_whether_replication_is_late() {
-        let views = [view(500_000), view(100_000)];
-        let total = BucketReplication::sum(&views, 2, 1, 1_000_000);
+        let views = [
+            group_backlog_pending_since(500_000),
+            group_backlog_pending_since(100_000),
+        ];
+        let total = BucketReplication::from_group_backlogs(&views, 2, 1, 1_000_000);
         assert_eq!(
             (total.pending.versions, total.oldest_pending_seconds),
             (4, 900)
         );
         assert!(!total.needs_attention() && !total.is_scanning);
-        assert!(BucketReplication::sum(&views, 2, 1, 1_001_000).needs_attention());
+        assert!(BucketReplication::from_group_backlogs(&views, 2, 1, 1_001_000).needs_attention());
     }
 
     #[test]
     fn bucket_is_not_up_to_date_before_every_group_has_scanned_it() {
-        assert!(!BucketReplication::sum(&[], 2, 1, 0).is_up_to_date());
-        assert!(BucketReplication::sum(&[view(0)], 1, 2, 0).is_scanning);
+        assert!(!BucketReplication::from_group_backlogs(&[], 2, 1, 0).is_up_to_date());
+        assert!(
+            BucketReplication::from_group_backlogs(&[group_backlog_pending_since(0)], 1, 2, 0)
+                .is_scanning
+        );
     }
 }

@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_scan_is_claimed_before_a_node_has_reported() {
+    fn last_scrub_time_is_unknown_until_a_node_reports() {
         assert_eq!(sum(&ClusterStatus::default()).ended_seconds_ago, None);
     }
 

@@ -21,7 +21,7 @@ pub struct Shapes {
 
 impl Shapes {
     /// Returns the shapes, assuming that no stored stripe is wider than the current shape.
-    pub fn settled(map: &ClusterMap) -> Self {
+    pub fn assume_none_wider(map: &ClusterMap) -> Self {
         let current = map.shape();
         Self {
             current,
@@ -32,7 +32,7 @@ impl Shapes {
 
     /// Returns the shapes to assume if the stored stripes could not be counted: some may have the
     /// widest shape, 10+4.
-    pub fn unknown(map: &ClusterMap) -> Self {
+    pub fn assume_worst_case(map: &ClusterMap) -> Self {
         let current = map.shape();
         Self {
             current,
@@ -44,16 +44,16 @@ impl Shapes {
     /// Queries the metadata groups for the shapes in use. Skips the query if the current shape is
     /// 10+4, because no stripe can be wider.
     pub async fn fetch(metadata: &Metadata, map: &ClusterMap) -> Self {
-        let mut shapes = Self::settled(map);
+        let mut shapes = Self::assume_none_wider(map);
         if shapes.current == Shape::FULL {
             return shapes;
         }
         let Ok(responses) = metadata.query_all(&IndexQuery::Shapes).await else {
-            return Self::unknown(map);
+            return Self::assume_worst_case(map);
         };
         for (_, response) in responses {
             let IndexResponse::Shapes(Some(counts)) = response.response else {
-                return Self::unknown(map);
+                return Self::assume_worst_case(map);
             };
             shapes.widest = shapes.widest.max(counts.widest().unwrap_or(shapes.widest));
             shapes.wider_stripes = shapes

@@ -11,9 +11,9 @@ use tenfour_placement::{ClusterMap, DiskState, NodeState, free_capacity_by_disk}
 use tenfour_types::shard_service::DiskStatus;
 use tenfour_types::{DiskId, NodeId};
 
-/// `1 / UNUSABLE_DIVISOR` of each disk is assumed to stay empty. This accounts for the unused end
+/// `1 / UNUSABLE_FRACTION_DIVISOR` of each disk is assumed to stay empty. This accounts for the unused end
 /// of each segment file: a record that does not fit there goes into the next segment.
-const UNUSABLE_DIVISOR: u64 = 64;
+const UNUSABLE_FRACTION_DIVISOR: u64 = 64;
 
 /// Combined usage of a set of disks. Disks that are out of service are excluded.
 #[derive(Clone, Copy, Debug, Default)]
@@ -77,16 +77,16 @@ fn accepts_shards(map: &ClusterMap, node: NodeId, disk: DiskId) -> bool {
 
 /// The remaining capacity for object data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct ObjectSpace {
+pub struct FreeObjectCapacity {
     /// Object bytes that can be stored before PUTs are rejected.
     pub total_bytes: u64,
     /// The part of `total_bytes` that can be stored at full fault tolerance. Beyond that, some
     /// disks are full, and new objects survive fewer node losses.
-    pub full_width_bytes: u64,
+    pub full_tolerance_bytes_left: u64,
 }
 
 /// Estimates how many object bytes can still be stored, from each disk's free space.
-pub fn object_bytes_left(status: &ClusterStatus) -> ObjectSpace {
+pub fn object_bytes_left(status: &ClusterStatus) -> FreeObjectCapacity {
     let free_bytes_of_node_disks = |(node, disks): (&NodeId, &Vec<DiskStatus>)| {
         let writable_disks = disks
             .iter()
@@ -103,15 +103,16 @@ pub fn object_bytes_left(status: &ClusterStatus) -> ObjectSpace {
             .collect::<Vec<_>>(),
         shape,
     );
-    ObjectSpace {
-        total_bytes: shape.data_share(shard_capacity.shard_bytes),
-        full_width_bytes: shape.data_share(shard_capacity.full_tolerance_bytes),
+    FreeObjectCapacity {
+        total_bytes: shape.bytes_excluding_parity(shard_capacity.shard_bytes),
+        full_tolerance_bytes_left: shape
+            .bytes_excluding_parity(shard_capacity.bytes_at_full_tolerance),
     }
 }
 
 /// Returns a disk's free bytes, minus the allowance for unused segment ends.
 fn free_bytes(disk: &DiskStatus) -> u64 {
-    let unusable_bytes = disk.capacity_bytes / UNUSABLE_DIVISOR;
+    let unusable_bytes = disk.capacity_bytes / UNUSABLE_FRACTION_DIVISOR;
     disk.capacity_bytes
         .saturating_sub(disk.used_bytes)
         .saturating_sub(unusable_bytes)
@@ -136,8 +137,11 @@ pub fn to_text(status: &ClusterStatus) -> String {
     let (Some(percent), Some((node, disk))) = (usage.used_percent(), usage.fullest_disk) else {
         return "space: no disk in service has reported yet".to_owned();
     };
-    let object_space = object_bytes_left(status);
-    let capacity_text = match (object_space.total_bytes, object_space.full_width_bytes) {
+    let free_capacity = object_bytes_left(status);
+    let capacity_text = match (
+        free_capacity.total_bytes,
+        free_capacity.full_tolerance_bytes_left,
+    ) {
         (0, _) => "NO space for objects: too few nodes or disks have free space".to_owned(),
         (total_bytes, full_width_bytes) if full_width_bytes == total_bytes => {
             format!("room for about {} of objects", ByteSize(total_bytes))
@@ -163,7 +167,7 @@ pub fn as_json(status: &ClusterStatus) -> Value {
     let (usage, object_space) = (SpaceUsage::for_cluster(status), object_bytes_left(status));
     json!({
         "used_bytes": usage.used_bytes, "capacity_bytes": usage.capacity_bytes,
-        "object_bytes_left": object_space.total_bytes, "object_bytes_left_at_full_width": object_space.full_width_bytes,
+        "object_bytes_left": object_space.total_bytes, "object_bytes_left_at_full_width": object_space.full_tolerance_bytes_left,
         "fullest": usage.fullest_disk.map(|(node, disk)| json!({
             "node": node.0, "target": disk.disk.0, "used_percent": fill_ratio(disk) * 100.0,
         })),
@@ -248,7 +252,7 @@ mod tests {
     #[test]
     fn free_space_on_too_few_disks_is_unusable() {
         let mut map = ClusterMap::default();
-        let status = |map: &ClusterMap, used_mib_by_node: [u64; 14]| {
+        let status_with_usage = |map: &ClusterMap, used_mib_by_node: [u64; 14]| {
             let disk = |(id, used_mib): (u32, u64)| DiskStatus {
                 disk: DiskId(id),
                 healthy: true,
@@ -282,21 +286,21 @@ mod tests {
                 },
             );
         }
-        let space_of_empty_cluster = object_bytes_left(&status(&map, [0; 14]));
+        let space_of_empty_cluster = object_bytes_left(&status_with_usage(&map, [0; 14]));
         assert_eq!(
             (
                 space_of_empty_cluster.total_bytes >> 20,
-                space_of_empty_cluster.full_width_bytes
+                space_of_empty_cluster.full_tolerance_bytes_left
             ),
             (6300, space_of_empty_cluster.total_bytes),
             "an empty cluster should have nearly 640 MiB for each of the ten data shards"
         );
-        let full_status = status(&map, [635; 14]);
+        let full_status = status_with_usage(&map, [635; 14]);
         assert_eq!(
             object_bytes_left(&full_status),
-            ObjectSpace {
+            FreeObjectCapacity {
                 total_bytes: 0,
-                full_width_bytes: 0
+                full_tolerance_bytes_left: 0
             }
         );
         assert!(
@@ -304,8 +308,9 @@ mod tests {
             "{}",
             to_text(&full_status)
         );
-        let used_mib_with_five_full = std::array::from_fn(|node| if node < 5 { 635 } else { 0 });
-        let text = to_text(&status(&map, used_mib_with_five_full));
+        let used_mib_with_five_full_disks =
+            std::array::from_fn(|node| if node < 5 { 635 } else { 0 });
+        let text = to_text(&status_with_usage(&map, used_mib_with_five_full_disks));
         assert!(
             text.contains("of objects, 0B of it at full width"),
             "{text}"

@@ -152,7 +152,7 @@ pub struct StripeRedundancy {
     pub worst_tolerance: Option<Tolerance>,
     /// Whether all stripes with misplaced shards were scanned. If not, the cluster's fault
     /// tolerance may be lower than reported.
-    pub is_complete: bool,
+    pub has_scanned_all_misplaced: bool,
     /// If false, `degraded_count` and `unreadable_count` are lower bounds.
     pub has_exact_counts: bool,
 }
@@ -163,30 +163,44 @@ impl StripeRedundancy {
     pub(crate) async fn scan(
         metadata: &Metadata,
         map: &ClusterMap,
-        groups: &[MetaGroupId],
+        metadata_groups: &[MetaGroupId],
         misplaced_scan_timeout: Duration,
         full_scan_timeout: Duration,
     ) -> Self {
-        let query = |cursor| IndexQuery::StripesWithOverrides {
+        let misplaced_query = |cursor| IndexQuery::StripesWithOverrides {
             after: cursor,
             limit: ROWS_PER_QUERY,
         };
-        let misplaced_scan =
-            Self::run_pass(metadata, map, groups, query, misplaced_scan_timeout).await;
-        let are_all_groups_healthy = map.groups_at_full_width() == map.groups.len();
-        if are_all_groups_healthy || full_scan_timeout.is_zero() {
+        let misplaced_scan = Self::run_pass(
+            metadata,
+            map,
+            metadata_groups,
+            misplaced_query,
+            misplaced_scan_timeout,
+        )
+        .await;
+        let are_all_placement_groups_healthy = map.healthy_group_count() == map.groups.len();
+        if are_all_placement_groups_healthy || full_scan_timeout.is_zero() {
             return Self {
                 scanned_count: None,
-                has_exact_counts: are_all_groups_healthy && misplaced_scan.is_complete,
+                has_exact_counts: are_all_placement_groups_healthy
+                    && misplaced_scan.has_scanned_all_misplaced,
                 ..misplaced_scan
             };
         }
-        let query = |cursor| IndexQuery::Stripes {
+        let misplaced_query = |cursor| IndexQuery::Stripes {
             after: cursor,
             limit: ROWS_PER_QUERY,
         };
-        let full_scan = Self::run_pass(metadata, map, groups, query, full_scan_timeout).await;
-        if full_scan.is_complete {
+        let full_scan = Self::run_pass(
+            metadata,
+            map,
+            metadata_groups,
+            misplaced_query,
+            full_scan_timeout,
+        )
+        .await;
+        if full_scan.has_scanned_all_misplaced {
             return Self {
                 has_exact_counts: true,
                 ..full_scan
@@ -208,17 +222,17 @@ impl StripeRedundancy {
     }
 
     /// Runs one scan over the given metadata groups. After an error or a timeout, returns a partial
-    /// result with `is_complete` false.
+    /// result with `has_scanned_all_misplaced` false.
     async fn run_pass(
         metadata: &Metadata,
         map: &ClusterMap,
-        groups: &[MetaGroupId],
+        metadata_groups: &[MetaGroupId],
         build_query: fn(Option<StripeId>) -> IndexQuery,
         timeout: Duration,
     ) -> Self {
         let mut totals = Self::default();
         let deadline = Instant::now() + timeout;
-        for group in groups {
+        for group in metadata_groups {
             let mut cursor = None;
             loop {
                 let Ok(Ok(rows)) =
@@ -228,18 +242,18 @@ impl StripeRedundancy {
                 };
                 let Some(rows) = rows else { break };
                 cursor = rows.last().map(|row| row.id);
-                rows.iter().for_each(|row| totals.add(map, row));
+                rows.iter().for_each(|row| totals.count_stripe(map, row));
             }
         }
         Self {
-            is_complete: true,
+            has_scanned_all_misplaced: true,
             ..totals
         }
     }
 
-    fn add(&mut self, map: &ClusterMap, row: &StripeRow) {
+    fn count_stripe(&mut self, map: &ClusterMap, row: &StripeRow) {
         *self.scanned_count.get_or_insert(0) += 1;
-        if map.redundancy(row).is_full() {
+        if map.redundancy(row).is_fully_redundant() {
             return;
         }
         self.degraded_count += 1;
@@ -294,7 +308,7 @@ mod tests {
                 degraded_count,
                 unreadable_count,
                 worst_tolerance: worst_node_tolerance.map(|nodes| Tolerance { nodes, disks: 2 }),
-                is_complete: true,
+                has_scanned_all_misplaced: true,
                 has_exact_counts: true,
             }
         };

@@ -110,16 +110,16 @@ impl Serialize for ByteSize {
 /// A TOML value that may be a number or a string.
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum TomlValue {
+enum NumberOrText {
     Number(u64),
     Text(String),
 }
 
 impl<'de> Deserialize<'de> for ByteSize {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        match TomlValue::deserialize(deserializer)? {
-            TomlValue::Number(bytes) => Ok(Self(bytes)),
-            TomlValue::Text(text) => text.parse().map_err(serde::de::Error::custom),
+        match NumberOrText::deserialize(deserializer)? {
+            NumberOrText::Number(bytes) => Ok(Self(bytes)),
+            NumberOrText::Text(text) => text.parse().map_err(serde::de::Error::custom),
         }
     }
 }
@@ -193,9 +193,9 @@ impl Serialize for Period {
 
 impl<'de> Deserialize<'de> for Period {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let text = match TomlValue::deserialize(deserializer)? {
-            TomlValue::Number(number) => number.to_string(),
-            TomlValue::Text(text) => text,
+        let text = match NumberOrText::deserialize(deserializer)? {
+            NumberOrText::Number(number) => number.to_string(),
+            NumberOrText::Text(text) => text,
         };
         text.parse().map_err(serde::de::Error::custom)
     }

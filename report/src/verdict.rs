@@ -2,11 +2,11 @@
 //! findings.
 
 use crate::disks::describe_offline_disks;
-use crate::gateways::{GatewayLease, describe_silent, leases};
+use crate::gateways::{GatewayLease, describe_silent_gateways, leases};
 use crate::health::state_label;
 use crate::imports::ImportStatus;
 use crate::model::Health;
-use crate::rebalancing::describe_pending_nodes;
+use crate::rebalancing::describe_nodes_awaiting_admission;
 use crate::space::{SpaceUsage, object_bytes_left};
 use crate::units::format_remaining;
 use crate::{events, repair, replication};
@@ -48,11 +48,11 @@ type Finding = (State, String);
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Verdict {
     /// The severity of the worst finding.
-    pub state: State,
+    pub worst_severity: State,
     /// The text of the worst finding.
     pub summary: String,
     /// The texts of the findings other than `summary`, worst first.
-    pub findings: Vec<String>,
+    pub other_findings: Vec<String>,
     /// One line for each disk, node, gateway or event target that needs attention.
     pub details: Vec<String>,
 }
@@ -84,17 +84,17 @@ impl Verdict {
             .into_iter()
             .map(|disk| format!("disk out of service: {disk}"));
         let details = disk_lines
-            .chain(describe_out_nodes(map))
-            .chain(describe_pending_nodes(map));
+            .chain(describe_nodes_marked_out(map))
+            .chain(describe_nodes_awaiting_admission(map));
         let details = details
-            .chain(describe_silent(status))
+            .chain(describe_silent_gateways(status))
             .chain(events::to_text(&health.event_backlogs))
             .chain(health.replication.iter().flat_map(replication::to_text))
             .collect();
         Self {
-            state: severity,
+            worst_severity: severity,
             summary,
-            findings: findings.into_iter().map(|(_, text)| text).collect(),
+            other_findings: findings.into_iter().map(|(_, text)| text).collect(),
             details,
         }
     }
@@ -102,12 +102,12 @@ impl Verdict {
     /// Returns the verdict as JSON.
     pub fn as_json(&self) -> Value {
         let notes: Vec<String> = self
-            .findings
+            .other_findings
             .iter()
             .chain(&self.details)
             .map(|line| capitalize(line))
             .collect();
-        json!({ "state": self.state.name(), "sentence": self.summary, "notes": notes })
+        json!({ "state": self.worst_severity.name(), "sentence": self.summary, "notes": notes })
     }
 }
 
@@ -128,7 +128,7 @@ fn join_with_commas<T: ToString>(items: &[T]) -> String {
 
 /// Returns the nodes that are marked out. Such a node stays out until an operator returns it to
 /// service or removes it.
-fn out_nodes(map: &ClusterMap) -> Vec<NodeId> {
+fn nodes_marked_out(map: &ClusterMap) -> Vec<NodeId> {
     map.nodes
         .iter()
         .filter(|(_, node)| node.state == NodeState::Out)
@@ -136,7 +136,7 @@ fn out_nodes(map: &ClusterMap) -> Vec<NodeId> {
         .collect()
 }
 
-fn describe_out_nodes(map: &ClusterMap) -> Vec<String> {
+fn describe_nodes_marked_out(map: &ClusterMap) -> Vec<String> {
     let describe_node = |NodeId(node_number): NodeId| {
         format!(
             "node {node_number} was taken out, and its shards are being rebuilt on the other nodes: run \
@@ -144,7 +144,10 @@ fn describe_out_nodes(map: &ClusterMap) -> Vec<String> {
              admin node remove {node_number}`"
         )
     };
-    out_nodes(map).into_iter().map(describe_node).collect()
+    nodes_marked_out(map)
+        .into_iter()
+        .map(describe_node)
+        .collect()
 }
 
 fn check_nodes(health: &Health) -> Finding {
@@ -160,17 +163,18 @@ fn check_nodes(health: &Health) -> Finding {
              `tenfour admin lay-groups`.";
         return (State::Warning, text.to_owned());
     }
-    let is_member_node =
+    let is_active_node =
         |id: &NodeId| !matches!(state_label(map, *id), "waiting" | "empty" | "out");
-    let member_nodes: Vec<NodeId> = map.nodes.keys().copied().filter(is_member_node).collect();
+    let active_nodes: Vec<NodeId> = map.nodes.keys().copied().filter(is_active_node).collect();
     let is_down = |id: &NodeId| {
         effective_map
             .nodes
             .get(id)
             .is_some_and(|node| node.state == NodeState::Down)
     };
-    let down_nodes: Vec<NodeId> = member_nodes.iter().copied().filter(is_down).collect();
-    let (offline_disk_count, out_node_ids) = (describe_offline_disks(status).len(), out_nodes(map));
+    let down_nodes: Vec<NodeId> = active_nodes.iter().copied().filter(is_down).collect();
+    let (offline_disk_count, out_node_ids) =
+        (describe_offline_disks(status).len(), nodes_marked_out(map));
     let planned_tolerance = map
         .planned_tolerance(health.shapes.widest)
         .unwrap_or_default();
@@ -189,24 +193,24 @@ fn check_nodes(health: &Health) -> Finding {
         }
         Some(_) => State::Ok,
     };
-    let member_node_count = member_nodes.len();
+    let active_node_count = active_nodes.len();
     let availability_text = match (&down_nodes[..], offline_disk_count, &out_node_ids[..]) {
-        ([], 0, []) if member_node_count == 1 => "The only node is up".to_owned(),
-        ([], 0, []) => format!("All {member_node_count} nodes are up"),
-        ([], 0, [node]) => format!("{member_node_count} nodes are up, and {node} is out"),
+        ([], 0, []) if active_node_count == 1 => "The only node is up".to_owned(),
+        ([], 0, []) => format!("All {active_node_count} nodes are up"),
+        ([], 0, [node]) => format!("{active_node_count} nodes are up, and {node} is out"),
         ([], 0, nodes) => {
             format!(
-                "{member_node_count} nodes are up, and {} are out ({})",
+                "{active_node_count} nodes are up, and {} are out ({})",
                 nodes.len(),
                 join_with_commas(nodes)
             )
         }
         ([], 1, _) => "A disk is out of service".to_owned(),
         ([], disk_count, _) => format!("{disk_count} disks are out of service"),
-        ([node], ..) => format!("Of {member_node_count} nodes, {node} is not responding"),
+        ([node], ..) => format!("Of {active_node_count} nodes, {node} is not responding"),
         (nodes, ..) => {
             format!(
-                "Of {member_node_count} nodes, {} are not responding ({})",
+                "Of {active_node_count} nodes, {} are not responding ({})",
                 nodes.len(),
                 join_with_commas(nodes)
             )
@@ -300,7 +304,7 @@ fn check_metadata(health: &Health) -> Option<Finding> {
                      {unreachable_replicas} is not responding."
                 ),
             ),
-            (Some(0), true) if health.has_all_replicas() => (
+            (Some(0), true) if health.are_all_replicas_up_to_date() => (
                 State::Warning,
                 "The cluster cannot tolerate a metadata replica failure: it has fewer than three \
                  replicas."
@@ -316,7 +320,7 @@ fn check_metadata(health: &Health) -> Option<Finding> {
                 State::Warning,
                 format!("A metadata replica is not responding: {unreachable_replicas}."),
             ),
-            (Some(_), true) if health.has_all_replicas() => return None,
+            (Some(_), true) if health.are_all_replicas_up_to_date() => return None,
             (Some(_), true) => (
                 State::Warning,
                 "A metadata replica is catching up.".to_owned(),
@@ -329,18 +333,18 @@ fn check_space(Health { status, .. }: &Health) -> Option<Finding> {
     let usage = SpaceUsage::for_cluster(status);
     usage.fullest_disk?;
     let object_space = object_bytes_left(status);
-    let stored_bytes = status.map.shape().data_share(usage.used_bytes);
+    let stored_bytes = status.map.shape().bytes_excluding_parity(usage.used_bytes);
     let free_percent = (u128::from(object_space.total_bytes) * 100
         / u128::from(object_space.total_bytes + stored_bytes).max(1)) as u64;
-    let low_space_text = || format!("{free_percent} % of the capacity for objects is free");
+    let free_percent_text = || format!("{free_percent} % of the capacity for objects is free");
     let (severity, text) = match free_percent {
         _ if object_space.total_bytes == 0 => (
             State::Critical,
             "There is no space for objects, so PUTs are rejected".to_owned(),
         ),
-        ..CRITICAL_SPACE_PERCENT => (State::Critical, low_space_text()),
-        CRITICAL_SPACE_PERCENT..LOW_SPACE_PERCENT => (State::Warning, low_space_text()),
-        _ if object_space.full_width_bytes == 0 => (
+        ..CRITICAL_SPACE_PERCENT => (State::Critical, free_percent_text()),
+        CRITICAL_SPACE_PERCENT..LOW_SPACE_PERCENT => (State::Warning, free_percent_text()),
+        _ if object_space.full_tolerance_bytes_left == 0 => (
             State::Warning,
             "Some disks are full, so new objects survive fewer node or disk failures".to_owned(),
         ),
@@ -378,7 +382,7 @@ fn check_gateways(health: &Health) -> Option<Finding> {
 
 /// Reports conditions under which the reported fault tolerance may be too high.
 fn check_stripes(health: &Health) -> Option<Finding> {
-    if !health.stripes.is_complete {
+    if !health.stripes.has_scanned_all_misplaced {
         let text = "Not all stripes could be checked in time, so the cluster may tolerate fewer failures \
              than reported.";
         return Some((State::Warning, text.to_owned()));
@@ -387,7 +391,7 @@ fn check_stripes(health: &Health) -> Option<Finding> {
     // Report it only if no stripe or placement group is degraded: then no shard is moving, and it
     // counts only missing or damaged shards.
     let is_no_shard_moving = health.stripes.degraded_count == 0
-        && health.effective_map.groups_at_full_width() == health.effective_map.groups.len();
+        && health.effective_map.healthy_group_count() == health.effective_map.groups.len();
     let shards_left = repair::sum(&health.status).shards_left;
     let text = format!(
         "{shards_left} missing or damaged shards are being rebuilt; until that finishes, the \
@@ -406,7 +410,9 @@ fn check_shapes(Health { shapes, .. }: &Health) -> Option<Finding> {
             "{count} stripes are wider than {shape}, and survive fewer node losses until they are \
              restriped: see `tenfour admin stripes --help`."
         ),
-        None => format!("The shapes of the stored stripes are not all known yet, so some may be wider than {shape}."),
+        None => format!(
+            "The shapes of the stored stripes are not all known yet, so some may be wider than {shape}."
+        ),
     };
     Some((State::Warning, text))
 }
@@ -461,7 +467,7 @@ mod tests {
     use tenfour_metadata_client::api::cluster::{
         ClusterStatus, GcProgress, OfflineDisk, RepairProgress,
     };
-    use tenfour_metadata_client::api::index::Backlog;
+    use tenfour_metadata_client::api::index::EventBacklog;
     use tenfour_metadata_client::{GroupStatus, MetadataStatus, ReplicaStatus};
     use tenfour_placement::{Disk, DiskState, Node, plan};
     use tenfour_types::metrics::DiskMetrics;
@@ -472,7 +478,7 @@ mod tests {
 
     /// Returns the status of a test cluster. Each disk has 100 GiB. The disks are assigned to the
     /// nodes round-robin, so disk 1 is the first disk of node 1.
-    fn cluster(node_count: u32, disk_count: u32, used_bytes: u64) -> ClusterStatus {
+    fn cluster_status_with(node_count: u32, disk_count: u32, used_bytes: u64) -> ClusterStatus {
         let mut status = ClusterStatus {
             leases: vec![(LeaseId(1), "gateway".to_owned())],
             ..ClusterStatus::default()
@@ -526,7 +532,7 @@ mod tests {
         &mut status.disks.get_mut(&NodeId(1)).unwrap()[0]
     }
 
-    fn replicas(reachable_count: u64) -> MetadataStatus {
+    fn metadata_status_with(reachable_count: u64) -> MetadataStatus {
         let group = GroupStatus {
             group: MetaGroupId(0),
             leader: Some(1),
@@ -557,47 +563,49 @@ mod tests {
     }
 
     fn health(status: ClusterStatus) -> Health {
-        Health::new(reconcile(status), BTreeSet::new(), replicas(3))
+        Health::new(reconcile(status), BTreeSet::new(), metadata_status_with(3))
     }
 
     fn severity_and_summary(status: ClusterStatus) -> (State, String) {
         let verdict = Verdict::new(&health(status));
-        (verdict.state, verdict.summary)
+        (verdict.worst_severity, verdict.summary)
     }
 
     #[test]
-    fn three_nodes_survive_one_only_without_wider_stripes() {
-        let mut status = cluster(3, 6, GIB);
+    fn three_node_cluster_tolerates_a_node_loss_only_if_no_stripe_is_wider() {
+        let mut status = cluster_status_with(3, 6, GIB);
         let map = Arc::make_mut(&mut status.map);
-        map.node_losses = 1;
+        map.target_node_tolerance = 1;
         map.groups = plan(map, 4);
-        let shapes_not_counted = crate::shapes::Shapes::unknown(map);
+        let shapes_not_counted = crate::shapes::Shapes::assume_worst_case(map);
         let shapes_with_wider_stripes = crate::shapes::Shapes {
             wider_stripes: Some(7),
             ..shapes_not_counted
         };
-        let state_and_nodes = |health: Health| {
+        let severity_and_node_tolerance = |health: Health| {
             (
-                Verdict::new(&health).state,
+                Verdict::new(&health).worst_severity,
                 health.tolerance.map(|tolerance| tolerance.nodes),
             )
         };
         let status_with_one_node_down = with_nodes_in_state(status.clone(), 1, NodeState::Down);
         assert_eq!(
-            state_and_nodes(health(status.clone())),
+            severity_and_node_tolerance(health(status.clone())),
             (State::Ok, Some(1))
         );
         assert_eq!(
-            state_and_nodes(health(status_with_one_node_down.clone())),
+            severity_and_node_tolerance(health(status_with_one_node_down.clone())),
             (State::Critical, Some(0))
         );
         for shapes in [shapes_not_counted, shapes_with_wider_stripes] {
             assert_eq!(
-                state_and_nodes(health(status.clone()).with_shapes(shapes)),
+                severity_and_node_tolerance(health(status.clone()).with_shapes(shapes)),
                 (State::Warning, Some(0))
             );
             assert_eq!(
-                state_and_nodes(health(status_with_one_node_down.clone()).with_shapes(shapes)),
+                severity_and_node_tolerance(
+                    health(status_with_one_node_down.clone()).with_shapes(shapes)
+                ),
                 (State::Critical, None)
             );
         }
@@ -605,22 +613,22 @@ mod tests {
 
     #[test]
     fn summary_names_missing_nodes_and_the_tolerance() {
-        let rate_with_nodes_down = |down_count| {
+        let verdict_with_nodes_down = |down_count| {
             severity_and_summary(with_nodes_in_state(
-                cluster(14, 14, GIB),
+                cluster_status_with(14, 14, GIB),
                 down_count,
                 NodeState::Down,
             ))
         };
         assert_eq!(
-            rate_with_nodes_down(0),
+            verdict_with_nodes_down(0),
             (
                 State::Ok,
                 "All 14 nodes are up; the cluster can tolerate losing any 4.".into()
             )
         );
         assert_eq!(
-            rate_with_nodes_down(1),
+            verdict_with_nodes_down(1),
             (
                 State::Warning,
                 "Of 14 nodes, n1 is not responding; the cluster can tolerate losing any 3 more."
@@ -629,9 +637,12 @@ mod tests {
         );
         let expected = "Of 14 nodes, 4 are not responding (n1, n2, n3, n4); the cluster cannot tolerate \
              another node or disk failure.";
-        assert_eq!(rate_with_nodes_down(4), (State::Critical, expected.into()));
+        assert_eq!(
+            verdict_with_nodes_down(4),
+            (State::Critical, expected.into())
+        );
         assert!(
-            matches!(rate_with_nodes_down(5), (State::Critical, text) if text.contains("some objects cannot be read"))
+            matches!(verdict_with_nodes_down(5), (State::Critical, text) if text.contains("some objects cannot be read"))
         );
         assert!(
             severity_and_summary(ClusterStatus::default())
@@ -641,32 +652,32 @@ mod tests {
     }
 
     #[test]
-    fn summary_gives_the_disk_tolerance_where_it_differs() {
+    fn summary_gives_disk_tolerance_if_it_differs_from_node_tolerance() {
         let ok_verdict = |text: &str| (State::Ok, text.to_owned());
         assert_eq!(
-            severity_and_summary(cluster(1, 4, GIB)),
+            severity_and_summary(cluster_status_with(1, 4, GIB)),
             ok_verdict(
                 "The only node is up; the cluster can tolerate losing any 1 disk, but no node."
             )
         );
         assert_eq!(
-            severity_and_summary(cluster(3, 3, GIB)),
+            severity_and_summary(cluster_status_with(3, 3, GIB)),
             ok_verdict("All 3 nodes are up; the cluster cannot tolerate a node or disk failure.")
         );
         assert_eq!(
-            severity_and_summary(cluster(4, 16, GIB)),
+            severity_and_summary(cluster_status_with(4, 16, GIB)),
             ok_verdict(
                 "All 4 nodes are up; the cluster can tolerate losing any 1 node or any 4 disks."
             )
         );
-        let mut single_host_status = cluster(1, 4, GIB);
+        let mut single_host_status = cluster_status_with(1, 4, GIB);
         first_disk(&mut single_host_status).healthy = false;
         assert_eq!(severity_and_summary(single_host_status).0, State::Critical);
     }
 
     #[test]
     fn dead_disk_is_reported_after_its_rebuild_until_it_is_replaced() {
-        let mut status = cluster(14, 28, GIB);
+        let mut status = cluster_status_with(14, 28, GIB);
         let map = Arc::make_mut(&mut status.map);
         map.disks.get_mut(&DiskId(1)).unwrap().state = DiskState::Poisoned;
         map.groups = plan(map, 4);
@@ -676,7 +687,7 @@ mod tests {
             "a poisoned disk counts even if its node reports it as healthy"
         );
         first_disk(&mut status).healthy = false;
-        let health_with_disk_in = |dir: &str| {
+        let health_with_disk_dir = |dir: &str| {
             let offline_report = OfflineDisk {
                 disk: DiskId(1),
                 dir: dir.to_owned(),
@@ -688,17 +699,17 @@ mod tests {
             })
         };
         let (dead_disk_health, replaced_disk_health) =
-            (health_with_disk_in("/mnt/1"), health_with_disk_in(""));
+            (health_with_disk_dir("/mnt/1"), health_with_disk_dir(""));
         assert_eq!(
             (
-                Verdict::new(&dead_disk_health).state,
+                Verdict::new(&dead_disk_health).worst_severity,
                 describe_offline_disks(&dead_disk_health.status).len()
             ),
             (State::Warning, 1)
         );
         assert_eq!(
             (
-                Verdict::new(&replaced_disk_health).state,
+                Verdict::new(&replaced_disk_health).worst_severity,
                 describe_offline_disks(&replaced_disk_health.status).len()
             ),
             (State::Ok, 0)
@@ -707,7 +718,7 @@ mod tests {
 
     #[test]
     fn hung_disk_counts_as_lost() {
-        let mut status = cluster(14, 14, GIB);
+        let mut status = cluster_status_with(14, 14, GIB);
         let disk_metrics = DiskMetrics {
             disk: DiskId(1),
             busy_ms: 3_600_000,
@@ -722,11 +733,14 @@ mod tests {
 
     #[test]
     fn disk_filled_by_other_files_is_100_percent_used_and_leaves_a_small_cluster_no_space() {
-        let mut status = cluster(1, 4, GIB);
+        let mut status = cluster_status_with(1, 4, GIB);
         first_disk(&mut status).capacity_bytes = GIB / 2;
         let full_disk_health = health(status.clone());
         assert_eq!(object_bytes_left(&full_disk_health.status).total_bytes, 0);
-        assert_eq!(Verdict::new(&full_disk_health).state, State::Critical);
+        assert_eq!(
+            Verdict::new(&full_disk_health).worst_severity,
+            State::Critical
+        );
         status
             .disks
             .values_mut()
@@ -745,7 +759,9 @@ mod tests {
             (State::Critical, |health| {
                 health.unavailable_groups.push(MetaGroupId(1));
             }),
-            (State::Critical, |health| health.metadata = replicas(2)),
+            (State::Critical, |health| {
+                health.metadata = metadata_status_with(2);
+            }),
             (State::Critical, |health| {
                 health.status.holders_silent_ms = [(LeaseId(1), 3_600_000)].into();
             }),
@@ -774,34 +790,41 @@ mod tests {
             (State::Warning, |health| {
                 health.event_backlogs.insert(
                     "hook".to_owned(),
-                    Backlog {
+                    EventBacklog {
                         error: "refused".into(),
-                        ..Backlog::default()
+                        ..EventBacklog::default()
                     },
                 );
             }),
         ];
         for (fault_index, (expected_severity, fault)) in faults.into_iter().enumerate() {
-            let mut health = health(cluster(14, 14, GIB));
+            let mut health = health(cluster_status_with(14, 14, GIB));
             fault(&mut health);
             assert_eq!(
-                Verdict::new(&health).state,
+                Verdict::new(&health).worst_severity,
                 expected_severity,
                 "fault {fault_index}"
             );
         }
-        let silent_node_health = Health::new(cluster(14, 14, GIB), [NodeId(2)].into(), replicas(3));
-        assert_eq!(Verdict::new(&silent_node_health).state, State::Warning);
+        let silent_node_health = Health::new(
+            cluster_status_with(14, 14, GIB),
+            [NodeId(2)].into(),
+            metadata_status_with(3),
+        );
+        assert_eq!(
+            Verdict::new(&silent_node_health).worst_severity,
+            State::Warning
+        );
     }
 
     #[test]
     fn node_marked_out_is_reported_with_operator_instructions() {
         let verdict = Verdict::new(&health(with_nodes_in_state(
-            cluster(14, 14, GIB),
+            cluster_status_with(14, 14, GIB),
             1,
             NodeState::Out,
         )));
-        assert_eq!(verdict.state, State::Warning);
+        assert_eq!(verdict.worst_severity, State::Warning);
         assert_eq!(
             verdict.summary,
             "13 nodes are up, and n1 is out; the cluster can tolerate losing any 3 more."
@@ -814,7 +837,7 @@ mod tests {
 
     #[test]
     fn verdict_includes_repair_time() {
-        let mut status = with_nodes_in_state(cluster(14, 14, GIB), 1, NodeState::Down);
+        let mut status = with_nodes_in_state(cluster_status_with(14, 14, GIB), 1, NodeState::Down);
         let progress = RepairProgress {
             shards_left: 600,
             shards_rebuilt: 1,
@@ -834,15 +857,15 @@ mod tests {
 
     #[test]
     fn worst_finding_comes_first() {
-        let verdict = Verdict::new(&health(cluster(14, 14, 99 * GIB)));
-        assert_eq!(verdict.state, State::Critical);
+        let verdict = Verdict::new(&health(cluster_status_with(14, 14, 99 * GIB)));
+        assert_eq!(verdict.worst_severity, State::Critical);
         assert!(verdict.summary.contains(" for objects"), "{verdict:?}");
         assert_eq!(
-            verdict.findings,
+            verdict.other_findings,
             ["All 14 nodes are up; the cluster can tolerate losing any 4."]
         );
         assert_eq!(
-            severity_and_summary(cluster(14, 14, 85 * GIB)).0,
+            severity_and_summary(cluster_status_with(14, 14, 85 * GIB)).0,
             State::Warning
         );
     }

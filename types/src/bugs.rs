@@ -5,7 +5,7 @@
 //! constant `false`, and the buggy code is compiled out.
 
 /// Whether this build includes the planted bugs.
-pub const COMPILED_IN: bool = cfg!(feature = "planted-bugs");
+pub const ARE_COMPILED_IN: bool = cfg!(feature = "planted-bugs");
 /// Environment variable that selects a bug.
 pub const ENV_VAR: &str = "TENFOUR_PLANTED_BUG";
 /// Name of a trigger file. In a build with planted bugs, a metadata replica that finds this file in
@@ -72,7 +72,7 @@ pub enum Bug {
     /// read that memory with one-sided RDMA READs.
     LoadedCopyReused,
     /// An object handle stays open after its user has lost permission to read the object.
-    HandleOutlivesRight,
+    HandleOutlivesPermission,
     /// In a direct read, a node sends a chunk to the client without verifying the block CRCs.
     DirectReadUnverified,
     /// In a direct read, a client asks for a chunk to be sent by another process without first
@@ -110,7 +110,7 @@ impl Bug {
         Self::LostShardIsZero,
         Self::BatchOmitsMissingKeys,
         Self::LoadedCopyReused,
-        Self::HandleOutlivesRight,
+        Self::HandleOutlivesPermission,
         Self::DirectReadUnverified,
         Self::DirectGrantNotRevoked,
     ];
@@ -149,7 +149,7 @@ impl Bug {
             Self::LostShardIsZero => "lost-shard-is-zero",
             Self::BatchOmitsMissingKeys => "batch-omits-missing",
             Self::LoadedCopyReused => "loaded-copy-reused",
-            Self::HandleOutlivesRight => "handle-outlives-right",
+            Self::HandleOutlivesPermission => "handle-outlives-right",
             Self::DirectReadUnverified => "direct-unverified",
             Self::DirectGrantNotRevoked => "direct-late-write",
         }

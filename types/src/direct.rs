@@ -12,13 +12,13 @@ use std::time::Duration;
 
 /// Time within which a node may start writing a chunk to a client's dynamically connected (DC) RDMA
 /// target. It starts when the node reports to the gateway that the chunk is ready.
-pub const READY_LEASE: Duration = Duration::from_secs(1);
+pub const DC_WRITE_START_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time after which a node aborts a write to a DC target.
 pub const DC_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of endpoints of one node that a gateway passes on to a client.
 pub const NODE_ENDPOINTS_MAX: usize = 16;
 
-const TICKET_CONTEXT: &str = "tenfour direct read ticket v1";
+const TICKET_KEY_DERIVATION_CONTEXT: &str = "tenfour direct read ticket v1";
 
 /// A credential that only allows a client to connect to nodes for direct reads. A node accepts no
 /// requests on such a connection, and sends only the chunks that a gateway requests for the
@@ -38,10 +38,13 @@ impl Wire for Ticket {
 
 impl Ticket {
     pub fn issue(cluster_key: &[u8; 32], session: u64, expires_s: u64) -> Self {
-        let mac = blake3::Hasher::new_keyed(&blake3::derive_key(TICKET_CONTEXT, cluster_key))
-            .update(&session.to_le_bytes())
-            .update(&expires_s.to_le_bytes())
-            .finalize();
+        let mac = blake3::Hasher::new_keyed(&blake3::derive_key(
+            TICKET_KEY_DERIVATION_CONTEXT,
+            cluster_key,
+        ))
+        .update(&session.to_le_bytes())
+        .update(&expires_s.to_le_bytes())
+        .finalize();
         Self {
             session,
             expires_s,
@@ -80,11 +83,11 @@ pub struct Offer {
 
 /// The ways in which a node can deliver data directly to clients.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct ClientAccess {
+pub struct DirectReadSupport {
     /// The advertised endpoints on which the node accepts connections from clients.
     pub endpoints: Vec<String>,
     /// Whether the node writes to dynamically connected (DC) targets.
-    pub serves_dc_targets: bool,
+    pub can_write_to_dc_targets: bool,
 }
 
 /// A range of the client's buffer, and the process that will write it.
@@ -190,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn largest_ticket_fits_into_the_private_data_of_a_connection() {
+    fn largest_ticket_fits_in_rdma_connect_private_data() {
         let ticket = Ticket::issue(&[1; 32], u64::MAX, u64::MAX);
         assert!(ticket.to_bytes().len() <= 56);
     }

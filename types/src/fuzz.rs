@@ -5,11 +5,11 @@
 //! input could be decoded. The fuzz target for shard records is in `node`, which has the checksum
 //! implementation.
 
-use crate::native::frame::{self, Opener, Sealer};
-use crate::native::login::{day_number, format_date};
+use crate::native::frame::{self, FrameSigner, FrameVerifier};
+use crate::native::login::{format_date, parse_date_to_epoch_days};
 use crate::native::{Greeting, HEADER_BYTES, Login, LoginResponse, ToClient, ToGateway};
 use crate::rdma_token::Token;
-use crate::rdma_token::control::{Connect, Connected, Prepare, Ready};
+use crate::rdma_token::control::{Connect, ConnectResponse, PrepareRequest, ReadyRequest};
 use crate::shard_service::{FromNode, Hello, ToNode};
 use crate::{BucketName, Manifest, ObjectKey, StripeId, StripeRow, UploadId, Wire};
 use std::fmt::Debug;
@@ -24,8 +24,8 @@ pub fn messages(bytes: &[u8]) -> bool {
 pub fn native(bytes: &[u8]) -> bool {
     let is_greeting = Greeting::decode(bytes).is_ok_and(|greeting| greeting.encode() == bytes);
     let is_login = Login::from_bytes(bytes).is_ok_and(|login| {
-        let day = day_number(&login.date).filter(|_| login.is_well_formed());
-        assert!(day.is_none_or(|day| day_number(&format_date(day)) == Some(day)));
+        let day = parse_date_to_epoch_days(&login.date).filter(|_| login.is_well_formed());
+        assert!(day.is_none_or(|day| parse_date_to_epoch_days(&format_date(day)) == Some(day)));
         round_trips::<Login>(bytes)
     });
     let is_login_response = round_trips::<LoginResponse>(bytes);
@@ -41,13 +41,13 @@ pub fn native(bytes: &[u8]) -> bool {
 fn check_frame(bytes: &[u8]) -> bool {
     const KEYS: [[u8; 32]; 2] = [[3; 32], [4; 32]];
     let [key, other_key] = KEYS;
-    let (mut sealer, mut opener) = (Sealer::new(key), Opener::new(key));
+    let (mut sealer, mut opener) = (FrameSigner::new(key), FrameVerifier::new(key));
     sealer.advance();
     assert!(
         opener.open(&seal_frame(&sealer, bytes)).is_err(),
         "an out-of-order frame was accepted"
     );
-    let sealed_frame = seal_frame(&Sealer::new(key), bytes);
+    let sealed_frame = seal_frame(&FrameSigner::new(key), bytes);
     assert_eq!(opener.open(&sealed_frame), Ok((bytes, &[][..])));
     assert!(
         opener.open(&sealed_frame).is_err() && frame::open(&other_key, 0, &sealed_frame).is_err()
@@ -58,7 +58,7 @@ fn check_frame(bytes: &[u8]) -> bool {
     })
 }
 
-fn seal_frame(sealer: &Sealer, message: &[u8]) -> Vec<u8> {
+fn seal_frame(sealer: &FrameSigner, message: &[u8]) -> Vec<u8> {
     sealer
         .header(message)
         .map(|header| [&header[..], message].concat())
@@ -83,26 +83,32 @@ pub fn rdma_token(bytes: &[u8]) -> bool {
     let headers: Vec<(&str, String)> = lines
         .map(|(name, value)| (name, value.to_owned()))
         .collect();
-    let is_connect = Connect::from_headers(&headers[..]).is_ok_and(|parsed| {
+    let is_connect_request = Connect::from_headers(&headers[..]).is_ok_and(|parsed| {
         assert_eq!(Connect::from_headers(&parsed.to_headers()[..]), Ok(parsed));
         true
     });
-    let is_connected = Connected::from_headers(&headers[..]).is_ok_and(|parsed| {
+    let is_connect_response = ConnectResponse::from_headers(&headers[..]).is_ok_and(|parsed| {
         assert_eq!(
-            Connected::from_headers(&parsed.to_prepare_headers()[..]),
+            ConnectResponse::from_headers(&parsed.to_prepare_headers()[..]),
             Ok(parsed)
         );
         true
     });
-    let is_prepare = Prepare::from_headers(&headers[..]).is_ok_and(|parsed| {
-        assert_eq!(Prepare::from_headers(&parsed.to_headers()[..]), Ok(parsed));
+    let is_prepare_request = PrepareRequest::from_headers(&headers[..]).is_ok_and(|parsed| {
+        assert_eq!(
+            PrepareRequest::from_headers(&parsed.to_headers()[..]),
+            Ok(parsed)
+        );
         true
     });
-    let is_ready = Ready::from_headers(&headers[..]).is_ok_and(|parsed| {
-        assert_eq!(Ready::from_headers(&parsed.to_headers()[..]), Ok(parsed));
+    let is_ready_request = ReadyRequest::from_headers(&headers[..]).is_ok_and(|parsed| {
+        assert_eq!(
+            ReadyRequest::from_headers(&parsed.to_headers()[..]),
+            Ok(parsed)
+        );
         true
     });
-    is_token | is_connect | is_connected | is_prepare | is_ready
+    is_token | is_connect_request | is_connect_response | is_prepare_request | is_ready_request
 }
 
 /// Fuzzes the decoders of manifests and stripe rows.
@@ -153,7 +159,9 @@ mod replay;
 mod tests {
     use super::replay::replay;
     use super::*;
-    use crate::shard_service::{Copies, CopyKey, DiskStatus, ShardError, ShardRef, ShardTable};
+    use crate::shard_service::{
+        CopyKey, DiskStatus, ShardChecksums, ShardCopyPage, ShardError, ShardRef,
+    };
     use crate::{
         Body, Checksum, ChecksumKind, ClusterId, CommandId, Digest, DiskId, ETag, Epoch, Extent,
         Headers, LeaseId, MetaGroupId, NodeId, Override, PartRef, PlacementGroupId, Remote,
@@ -193,7 +201,7 @@ mod tests {
             capacity_bytes: 1 << 40,
             flushes: 12,
         };
-        let table = ShardTable {
+        let checksum_table = ShardChecksums {
             payload_bytes: 32 << 10,
             block_sums: vec![1, u64::MAX],
         };
@@ -250,7 +258,7 @@ mod tests {
             index,
             destination: remote_buffer,
         };
-        let stale_epoch_result = Err(ShardError::StaleEpoch);
+        let stale_epoch_error = Err(ShardError::StaleEpoch);
         let ShardRef {
             stripe,
             index,
@@ -262,7 +270,7 @@ mod tests {
             index,
             digest,
         };
-        let copies = Copies {
+        let copies = ShardCopyPage {
             entries: vec![(copy_key, 4096); 2],
             next: Some(copy_key),
         };
@@ -314,7 +322,7 @@ mod tests {
                 "refused",
                 FromNode::Stored {
                     slot: 300,
-                    result: stale_epoch_result,
+                    result: stale_epoch_error,
                     next_grant: remote_buffer,
                 }
                 .to_bytes(),
@@ -323,7 +331,7 @@ mod tests {
                 "fetched",
                 FromNode::Fetched {
                     request,
-                    result: Ok(table),
+                    result: Ok(checksum_table),
                 }
                 .to_bytes(),
             ),
@@ -339,7 +347,7 @@ mod tests {
                 "verified",
                 FromNode::Verified {
                     request,
-                    results: vec![Ok(()), stale_epoch_result],
+                    results: vec![Ok(()), stale_epoch_error],
                 }
                 .to_bytes(),
             ),
@@ -358,8 +366,8 @@ mod tests {
     #[test]
     fn native_protocol_round_trips() {
         use crate::native::{
-            Content, Entry, Operation, Precondition, Read, Refusal, Request, Response, Retry, Slot,
-            TransferMode, Welcome,
+            Content, Entry, Operation, Precondition, Read, Refusal, Request, RequestSlot, Response,
+            Retry, TransferMode, Welcome,
         };
         let remote = Remote {
             address: 0x7f00_0000_1000,
@@ -406,9 +414,9 @@ mod tests {
             message: "later".into(),
             retry: Retry::Later,
         };
-        let slots = vec![Slot { index: 1, remote }];
+        let staging_slots = vec![RequestSlot { index: 1, remote }];
         let entries = vec![Entry::CommonPrefix("photos/".into())];
-        let sealer = Sealer::new([3; 32]);
+        let sealer = FrameSigner::new([3; 32]);
         let reply = ToClient::Reply {
             id: 7,
             slot: None,
@@ -442,7 +450,7 @@ mod tests {
             (
                 "welcome",
                 ToClient::Welcome(Welcome {
-                    slots,
+                    slots: staging_slots,
                     requests_max: 64,
                     transport: "tcp".into(),
                 })
@@ -517,7 +525,7 @@ mod tests {
                 },
             }],
         };
-        let stored = Response::Stored {
+        let stored_response = Response::Stored {
             etag: ETag {
                 md5: [1; 16],
                 parts: None,
@@ -535,7 +543,9 @@ mod tests {
         };
         let item_results = ToClient::ItemResults {
             id: 7,
-            results: [Ok(stored), Err(rejection)].map(to_item_result).into(),
+            results: [Ok(stored_response), Err(rejection)]
+                .map(to_item_result)
+                .into(),
         };
         let seeds = [
             ("get-many", encode_request(get_many)),
@@ -556,13 +566,13 @@ mod tests {
             ranges: vec![range; 2],
             destination,
         };
-        let table = ShardTable {
+        let checksum_table = ShardChecksums {
             payload_bytes: 32 << 10,
             block_sums: vec![1, u64::MAX],
         };
         let fetched_many = FromNode::FetchedMany {
             request: 4,
-            results: vec![Ok(table), Err(ShardError::NotFound)],
+            results: vec![Ok(checksum_table), Err(ShardError::NotFound)],
         };
         let seeds = [
             ("fetch-many", fetch_many.to_bytes()),
@@ -573,7 +583,7 @@ mod tests {
 
     #[test]
     fn rdma_tokens_round_trip() {
-        use crate::rdma_token::control::{HeaderList, Op};
+        use crate::rdma_token::control::{HeaderList, TransferDirection};
         use crate::rdma_token::{DcDescriptor, Psn, QueuePairToken, RcToken, SessionId};
         let (session, psn) = (SessionId([0xab; 16]), Psn::new(0xa1_b2c3));
         let mut gid = [0; 16];
@@ -611,8 +621,12 @@ mod tests {
                 .map(|(name, value)| format!("{name}: {value}\n"));
             lines.collect::<String>().into_bytes()
         };
-        let (cookie, op, target) = (0xdead_beef, Op::Put, "/bucket/a%20key".to_owned());
-        let prepare = Prepare {
+        let (cookie, op, target) = (
+            0xdead_beef,
+            TransferDirection::Put,
+            "/bucket/a%20key".to_owned(),
+        );
+        let prepare = PrepareRequest {
             queue_pair: queue_pair_token,
             psn,
             cookie,
@@ -643,7 +657,7 @@ mod tests {
             (
                 "connected",
                 format_headers(
-                    Connected {
+                    ConnectResponse {
                         session,
                         queue_pair: queue_pair_token,
                         psn,
@@ -655,7 +669,7 @@ mod tests {
             (
                 "prepared",
                 format_headers(
-                    Connected {
+                    ConnectResponse {
                         session,
                         queue_pair: staging_buffer_token,
                         psn,
@@ -666,10 +680,10 @@ mod tests {
             (
                 "ready",
                 format_headers(
-                    Ready {
+                    ReadyRequest {
                         session,
                         cookie,
-                        queue_pair: Some(0x3344),
+                        queue_pair_number: Some(0x3344),
                         address,
                         key,
                     }

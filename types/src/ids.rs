@@ -157,10 +157,10 @@ impl StripeId {
     /// Encodes the id big-endian, so that byte order matches id order: group (2 bytes), lease (6),
     /// counter (8).
     pub fn to_bytes(self) -> [u8; Self::BYTES] {
-        let prefix = (u64::from(self.meta_group.0) << 48) | (self.lease.0 & LEASE_MASK);
+        let high_bits = (u64::from(self.meta_group.0) << 48) | (self.lease.0 & LEASE_MASK);
         let mut out = [0; Self::BYTES];
         let (group_and_lease, counter) = out.split_at_mut(8);
-        group_and_lease.copy_from_slice(&prefix.to_be_bytes());
+        group_and_lease.copy_from_slice(&high_bits.to_be_bytes());
         counter.copy_from_slice(&self.counter.to_be_bytes());
         out
     }
@@ -168,10 +168,10 @@ impl StripeId {
     /// The inverse of [`StripeId::to_bytes`].
     pub fn from_bytes(bytes: [u8; Self::BYTES]) -> Self {
         let value = u128::from_be_bytes(bytes);
-        let prefix = (value >> 64) as u64;
+        let high_bits = (value >> 64) as u64;
         Self {
-            meta_group: MetaGroupId((prefix >> 48) as u16),
-            lease: LeaseId(prefix & LEASE_MASK),
+            meta_group: MetaGroupId((high_bits >> 48) as u16),
+            lease: LeaseId(high_bits & LEASE_MASK),
             counter: value as u64,
         }
     }

@@ -88,7 +88,7 @@ pub const OBJECT_VERSIONING_LEVEL: Level = Level(3);
 pub const CHECKPOINTED_HEADERS_LEVEL: Level = Level(3);
 
 /// From this level on, small objects may be repacked into other stripes.
-pub const REPACKING: Level = Level(3);
+pub const REPACKING_LEVEL: Level = Level(3);
 
 /// From this level on, metadata backups may be incremental.
 pub const INCREMENTAL_BACKUPS_LEVEL: Level = Level(3);
@@ -118,7 +118,7 @@ pub const CONFIG_ENTRIES_LEVEL: Level = Level(4);
 
 /// From this level on, stripes may have fewer than 10 data shards ([`Shape`](crate::Shape)).
 /// Writers need not check this level, because below it the cluster map allows only 10+4.
-pub const SHORTENED_STRIPES: Level = Level(4);
+pub const SHORTENED_STRIPES_LEVEL: Level = Level(4);
 
 /// From this level on, a gateway may look up many objects with one query, and fetch from many
 /// shards with one message ([`ToNode::FetchMany`](crate::shard_service::ToNode::FetchMany)).

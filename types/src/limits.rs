@@ -71,9 +71,9 @@ pub const CONFIG_LOG_VERSIONS: u64 = 16_384;
 /// settings document has to fit into one Raft entry.
 pub const BUCKET_SETTINGS_BYTES_MAX: usize = 1000 << 10;
 /// Bytes of settings per bucket that do not count against [`OWNER_SETTINGS_BYTES_MAX`].
-pub const BUCKET_ALLOWANCE_BYTES: usize = 16 << 10;
+pub const BUCKET_SETTINGS_EXEMPT_BYTES: usize = 16 << 10;
 /// Maximum total size of one owner's bucket settings, bytes, not counting the first
-/// [`BUCKET_ALLOWANCE_BYTES`] of each bucket.
+/// [`BUCKET_SETTINGS_EXEMPT_BYTES`] of each bucket.
 pub const OWNER_SETTINGS_BYTES_MAX: u64 = 32 << 20;
 /// Like [`OWNER_SETTINGS_BYTES_MAX`], but for the root user, which owns the buckets of all IAM
 /// users and roles.

@@ -25,11 +25,11 @@ struct LastLogged {
 impl LogLimiter {
     /// Decides whether `line` should be logged now. If so, returns the number of repeats suppressed
     /// since the line was last logged.
-    pub fn admit(&mut self, line: &str, now: Instant) -> Option<u64> {
-        let is_expired =
+    pub fn should_log(&mut self, line: &str, now: Instant) -> Option<u64> {
+        let has_interval_elapsed =
             |entry: &LastLogged| now.saturating_duration_since(entry.time) >= REPEAT_INTERVAL;
         if !self.0.contains_key(line) && self.0.len() >= TRACKED_LINES_MAX {
-            self.0.retain(|_, entry| !is_expired(entry));
+            self.0.retain(|_, entry| !has_interval_elapsed(entry));
         }
         let line = if self.0.contains_key(line) || self.0.len() < TRACKED_LINES_MAX {
             line
@@ -37,7 +37,7 @@ impl LogLimiter {
             ""
         };
         match self.0.get_mut(line) {
-            Some(entry) if !is_expired(entry) => {
+            Some(entry) if !has_interval_elapsed(entry) => {
                 entry.suppressed_count += 1;
                 None
             }
@@ -66,11 +66,11 @@ mod tests {
         // Try to log the line twenty times a second for three minutes.
         let times = (0..3_600u64).map(|i| started_at + Duration::from_millis(50 * i));
         let suppressed_counts: Vec<u64> = times
-            .filter_map(|now| limiter.admit("wrong key", now))
+            .filter_map(|now| limiter.should_log("wrong key", now))
             .collect();
         assert_eq!(suppressed_counts, [0, 1_199, 1_199]);
         assert_eq!(
-            limiter.admit("another", started_at),
+            limiter.should_log("another", started_at),
             Some(0),
             "lines are limited independently"
         );
@@ -80,12 +80,15 @@ mod tests {
     fn distinct_lines_are_also_limited() {
         let (mut limiter, started_at) = (LogLimiter::default(), Instant::now());
         let logged_count = (0..10_000)
-            .filter(|line| limiter.admit(&format!("{line}"), started_at).is_some())
+            .filter(|line| limiter.should_log(&format!("{line}"), started_at).is_some())
             .count();
         assert_eq!(logged_count, TRACKED_LINES_MAX + 1);
-        assert_eq!(limiter.admit("0", started_at + REPEAT_INTERVAL), Some(0));
         assert_eq!(
-            limiter.admit("new", started_at + REPEAT_INTERVAL),
+            limiter.should_log("0", started_at + REPEAT_INTERVAL),
+            Some(0)
+        );
+        assert_eq!(
+            limiter.should_log("new", started_at + REPEAT_INTERVAL),
             Some(0),
             "old lines are evicted"
         );

@@ -39,17 +39,17 @@ pub const RECORD_BYTES_MAX: usize = record_bytes(SHARD_BYTES_MAX);
 const STAMP_MAGIC: [u8; 4] = *b"10-4";
 const VERSION: u8 = 1;
 const CRC_OFFSET: usize = 56;
-const DIGEST_CONTEXT: &str = "tenfour 2026 shard digest v1";
+const DIGEST_KEY_DERIVATION_CONTEXT: &str = "tenfour 2026 shard digest v1";
 
 /// Returns the size of everything that precedes the payload in a record: stamp, header, block table
 /// and padding. This is also the payload's offset.
-pub const fn header_bytes(payload_bytes: usize) -> usize {
+pub const fn payload_offset_bytes(payload_bytes: usize) -> usize {
     (TABLE_OFFSET + 8 * payload_bytes.div_ceil(CRC_BLOCK_BYTES)).next_multiple_of(SHARD_ALIGN_BYTES)
 }
 
 /// Returns the size of a whole record on disk.
 pub const fn record_bytes(payload_bytes: usize) -> usize {
-    (header_bytes(payload_bytes) + payload_bytes).next_multiple_of(RECORD_ALIGN_BYTES)
+    (payload_offset_bytes(payload_bytes) + payload_bytes).next_multiple_of(RECORD_ALIGN_BYTES)
 }
 
 /// The part of a record's metadata that the sender writes when it erasure-codes the stripe.
@@ -90,7 +90,7 @@ pub fn shard_digest(
     payload_bytes: u32,
     block_crcs: &[u64],
 ) -> Digest {
-    let mut hasher = blake3::Hasher::new_derive_key(DIGEST_CONTEXT);
+    let mut hasher = blake3::Hasher::new_derive_key(DIGEST_KEY_DERIVATION_CONTEXT);
     hasher.update(&stripe.to_bytes());
     hasher.update(&[u8::from(index)]);
     hasher.update(&payload_bytes.to_le_bytes());
@@ -102,7 +102,7 @@ pub fn shard_digest(
 
 impl ShardHeader {
     /// Writes a zeroed stamp, the header and the block table into `out`, which must be exactly
-    /// [`header_bytes`] long.
+    /// [`payload_offset_bytes`] long.
     ///
     /// `crc64` must compute CRC-64/NVME; the caller supplies it because this crate has no bulk
     /// checksum code. Returns `false`, leaving `out` unspecified, if the length of `out` or
@@ -110,7 +110,7 @@ impl ShardHeader {
     #[must_use]
     pub fn write(&self, block_crcs: &[u64], crc64: impl Fn(&[u8]) -> u64, out: &mut [u8]) -> bool {
         let payload_len = self.payload_bytes as usize;
-        if out.len() != header_bytes(payload_len)
+        if out.len() != payload_offset_bytes(payload_len)
             || block_crcs.len() != payload_len.div_ceil(CRC_BLOCK_BYTES)
         {
             return false;
@@ -181,7 +181,7 @@ impl ShardHeader {
 
     /// Parses the block table and verifies it against this header's digest. `record` must begin at
     /// the start of a record.
-    pub fn read_table(&self, record: &[u8]) -> Result<Vec<u64>, DecodeError> {
+    pub fn read_block_crcs(&self, record: &[u8]) -> Result<Vec<u64>, DecodeError> {
         let malformed_error = DecodeError::Malformed {
             name: "shard block table",
         };
@@ -266,7 +266,7 @@ impl Stamp {
     ///
     /// A stored offset of 0 is always accepted, because older releases always stored 0. No record
     /// can start at offset 0, so the value is unambiguous.
-    pub fn belongs_at(&self, offset: u32) -> bool {
+    pub fn matches_offset(&self, offset: u32) -> bool {
         self.offset == offset || self.offset == 0
     }
 }

@@ -85,7 +85,7 @@ impl Shape {
     }
 
     /// Returns the part of `disk_bytes` that is data rather than parity.
-    pub const fn data_share(self, disk_bytes: u64) -> u64 {
+    pub const fn bytes_excluding_parity(self, disk_bytes: u64) -> u64 {
         disk_bytes / self.total_shards() as u64 * self.data_shards() as u64
     }
 
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn small_stripes_get_few_shards_and_never_more_space() {
+    fn cheapest_shape_uses_fewer_shards_for_small_stripes() {
         let any_shape = Shape::NARROWEST..=Shape::FULL;
         for (data_bytes, data_shards, disk_kib) in [
             (1, 1, 20),

@@ -29,7 +29,7 @@ pub enum ShardError {
     /// The disk was taken out of service after an error (failed flush, lost directory), or is being
     /// closed.
     #[error("the disk is out of service")]
-    DiskOut,
+    DiskOutOfService,
     /// No space on the disk.
     #[error("the disk is full")]
     DiskFull,
@@ -41,7 +41,7 @@ pub enum ShardError {
     Damaged,
     /// The disk returned an error.
     #[error("disk I/O error")]
-    Disk,
+    DiskIo,
     /// The node is overloaded; retry later or elsewhere.
     #[error("the node is overloaded")]
     Overloaded,

@@ -27,7 +27,7 @@
 
 pub use crate::shard::{ShardError, ShardRef};
 
-use crate::direct::{ClientAccess, Delivery, DeliveryError};
+use crate::direct::{Delivery, DeliveryError, DirectReadSupport};
 use crate::{
     ClusterId, Digest, DiskId, Epoch, HostPort, NodeId, Remote, ShardIndex, StripeId, StripeRow,
     Wire,
@@ -218,7 +218,7 @@ pub enum ToNode {
     StartWrite {
         request: u32,
         /// Id of the `Deliver` request.
-        prepared: u32,
+        deliver_request_id: u32,
     },
 }
 
@@ -250,7 +250,7 @@ pub enum FromNode {
         /// Id of the request.
         request: u32,
         /// On success, the shard's payload length and block table.
-        result: Result<ShardTable, ShardError>,
+        result: Result<ShardChecksums, ShardError>,
     },
     /// Response to `Verify`. `Ok` means that the shard is present, intact and has the right digest.
     Verified {
@@ -269,7 +269,7 @@ pub enum FromNode {
     Copies {
         /// Id of the request.
         request: u32,
-        result: Result<Copies, ShardError>,
+        result: Result<ShardCopyPage, ShardError>,
     },
     /// A chunk of the node's encoded [`Topology`].
     Topology {
@@ -285,10 +285,13 @@ pub enum FromNode {
         /// Id of the request.
         request: u32,
         /// In request order.
-        results: Vec<Result<ShardTable, ShardError>>,
+        results: Vec<Result<ShardChecksums, ShardError>>,
     },
     /// Response to `ClientAccess`.
-    ClientAccess { request: u32, access: ClientAccess },
+    ClientAccess {
+        request: u32,
+        access: DirectReadSupport,
+    },
     /// Response to `Deliver` and `StartWrite`, with the chunk's digest. On success, the chunk is in
     /// the client's memory. The exception is a `Deliver` to a dynamically connected (DC) target:
     /// success then means only that the node is ready to write the chunk on `StartWrite`.
@@ -370,7 +373,7 @@ pub struct CopyKey {
 
 /// One page of the list of shard copies on a disk.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Copies {
+pub struct ShardCopyPage {
     /// Keys in order, each with its shard's payload length. May be empty even if more pages follow.
     pub entries: Vec<(CopyKey, u32)>,
     /// Cursor for the next page; `None` on the last.
@@ -379,7 +382,7 @@ pub struct Copies {
 
 /// The checksums against which a fetched range of a shard is verified.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct ShardTable {
+pub struct ShardChecksums {
     /// Length of the shard's whole payload.
     pub payload_bytes: u32,
     /// CRC-64/NVME of each payload block.
@@ -425,7 +428,7 @@ mod tests {
         let entries = vec![(copy_key, u32::MAX); usize::from(COPIES_PER_PAGE_MAX)];
         let response = FromNode::Copies {
             request: u32::MAX,
-            result: Ok(Copies {
+            result: Ok(ShardCopyPage {
                 entries,
                 next: Some(copy_key),
             }),

@@ -99,7 +99,7 @@ fn rebalance<K, V>(slots: &mut Vec<Slot<K, V>>, index: usize) {
     else {
         return;
     };
-    let rebuild_range = match child.len() {
+    let children_to_repack = match child.len() {
         SLOTS_MIN..=SLOTS_MAX => {
             *key = Arc::clone(&child[0].key);
             return;
@@ -107,8 +107,8 @@ fn rebalance<K, V>(slots: &mut Vec<Slot<K, V>>, index: usize) {
         0..SLOTS_MIN => index.saturating_sub(1)..(index.saturating_sub(1) + 2).min(slots.len()),
         _ => index..index + 1,
     };
-    let (start, mut merged_slots) = (rebuild_range.start, Vec::new());
-    for slot in slots.drain(rebuild_range) {
+    let (start, mut merged_slots) = (children_to_repack.start, Vec::new());
+    for slot in slots.drain(children_to_repack) {
         if let Content::Node(node) = slot.content {
             merged_slots.extend(Arc::unwrap_or_clone(node));
         }
@@ -178,7 +178,7 @@ impl<K, V> SharedMap<K, V> {
     /// The entries, ordered by key.
     pub fn iter(&self) -> Iter<'_, K, V> {
         Iter {
-            path: vec![&self.root[..]],
+            unvisited_stack: vec![&self.root[..]],
         }
     }
 
@@ -294,9 +294,9 @@ impl<K: Ord, V> SharedMap<K, V> {
     {
         let mut iter = self.iter();
         if let Bound::Included(start) | Bound::Excluded(start) = range.start_bound() {
-            while let Some(slots) = iter.path.pop() {
+            while let Some(slots) = iter.unvisited_stack.pop() {
                 let rest = &slots[slot_position(slots, start)..];
-                iter.path.push(rest);
+                iter.unvisited_stack.push(rest);
                 match rest.first() {
                     Some(Slot {
                         content: Content::Node(_),
@@ -341,7 +341,7 @@ impl<K: Ord, V> SharedMap<K, V> {
                     },
                     unpaired_slots => unpaired_slots,
                 };
-                let is_node = |slot: Option<&Slot<K, V>>| {
+                let holds_child_node = |slot: Option<&Slot<K, V>>| {
                     matches!(
                         slot,
                         Some(Slot {
@@ -350,13 +350,13 @@ impl<K: Ord, V> SharedMap<K, V> {
                         })
                     )
                 };
-                if is_node(left_slot) {
+                if holds_child_node(left_slot) {
                     left.descend();
                 }
-                if is_node(right_slot) {
+                if holds_child_node(right_slot) {
                     right.descend();
                 }
-                if is_node(left_slot) || is_node(right_slot) {
+                if holds_child_node(left_slot) || holds_child_node(right_slot) {
                     continue;
                 }
                 let (old_entry, new_entry) = (
@@ -379,22 +379,22 @@ impl<K: Ord, V> SharedMap<K, V> {
 /// The entries of a [`SharedMap`], ordered by key.
 pub struct Iter<'a, K, V> {
     /// The unvisited slots at each depth of the tree, with the deepest level last.
-    path: Vec<&'a [Slot<K, V>]>,
+    unvisited_stack: Vec<&'a [Slot<K, V>]>,
 }
 
 impl<'a, K, V> Iter<'a, K, V> {
     fn peek_slot(&mut self) -> Option<&'a Slot<K, V>> {
         loop {
-            let slots: &'a [Slot<K, V>] = self.path.last()?;
+            let slots: &'a [Slot<K, V>] = self.unvisited_stack.last()?;
             match slots.first() {
                 Some(slot) => return Some(slot),
-                None => self.path.pop(),
+                None => self.unvisited_stack.pop(),
             };
         }
     }
 
     fn skip_slot(&mut self) {
-        if let Some(slots) = self.path.last_mut() {
+        if let Some(slots) = self.unvisited_stack.last_mut() {
             slots.split_off_first();
         }
     }
@@ -407,7 +407,7 @@ impl<'a, K, V> Iter<'a, K, V> {
         }) = self.peek_slot()
         {
             self.skip_slot();
-            self.path.push(child);
+            self.unvisited_stack.push(child);
         }
     }
 }
@@ -420,7 +420,7 @@ impl<'a, K, V> Iterator for Iter<'a, K, V> {
             let slot = self.peek_slot()?;
             self.skip_slot();
             match &slot.content {
-                Content::Node(child) => self.path.push(child),
+                Content::Node(child) => self.unvisited_stack.push(child),
                 Content::Value(value) => return Some((&*slot.key, &**value)),
             }
         }
@@ -430,7 +430,7 @@ impl<'a, K, V> Iterator for Iter<'a, K, V> {
 impl<K, V> Clone for Iter<'_, K, V> {
     fn clone(&self) -> Self {
         Self {
-            path: self.path.clone(),
+            unvisited_stack: self.unvisited_stack.clone(),
         }
     }
 }

@@ -21,15 +21,15 @@ pub struct SigningKey(pub(crate) Zeroizing<[u8; 32]>);
 impl SigningKey {
     /// Derives the key for the service `s3`. `date` is `YYYYMMDD`.
     pub fn derive(secret_key: &str, date: &str, region: &str) -> Self {
-        Self::from_parts(secret_key, [date, region, "s3", "aws4_request"].into_iter())
+        Self::from_scope_parts(secret_key, [date, region, "s3", "aws4_request"].into_iter())
     }
 
     /// Derives the key for a credential scope: `date/region/service/aws4_request`.
     pub fn for_scope(secret_key: &str, scope: &str) -> Self {
-        Self::from_parts(secret_key, scope.split('/'))
+        Self::from_scope_parts(secret_key, scope.split('/'))
     }
 
-    fn from_parts<'a>(secret_key: &str, mut parts: impl Iterator<Item = &'a str>) -> Self {
+    fn from_scope_parts<'a>(secret_key: &str, mut parts: impl Iterator<Item = &'a str>) -> Self {
         let secret = Zeroizing::new([b"AWS4", secret_key.as_bytes()].concat());
         let date = parts.next().unwrap_or_default();
         let date_key = Self(hmac_sha256(&secret, date.as_bytes()).into());
@@ -134,7 +134,7 @@ impl Signer<'_> {
         let date = timestamp.get(..8).unwrap_or_default();
         let scope_parts = [date, region, service, "aws4_request"];
         let (key, scope) = (
-            SigningKey::from_parts(secret_key, scope_parts.into_iter()),
+            SigningKey::from_scope_parts(secret_key, scope_parts.into_iter()),
             scope_parts.join("/"),
         );
         let signature = key.sign(request.string_to_sign(timestamp, &scope).as_bytes());

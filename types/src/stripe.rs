@@ -27,7 +27,7 @@ pub struct StripeRow {
     pub data_bytes: u32,
     /// Bytes of the stripe's data that are still referenced by manifests.
     pub live_bytes: u32,
-    /// The digest of each shard, or [`StripeRow::OMITTED`].
+    /// The digest of each shard, or [`StripeRow::OMITTED_DIGEST`].
     pub digests: [Digest; TOTAL_SHARDS],
     /// The shards that are not on their home disks.
     pub overrides: Vec<Override>,
@@ -37,15 +37,15 @@ impl StripeRow {
     /// Placeholder digest for a data shard that a shortened stripe does not store. It is part of
     /// the on-disk format from feature level 4 on. No real digest has this value, so rows written
     /// at earlier levels are read as 10+4 stripes.
-    pub const OMITTED: Digest = Digest(*b"shard not stored");
+    pub const OMITTED_DIGEST: Digest = Digest(*b"shard not stored");
 
     /// Returns the stripe's shape, derived from the number of data shards before the first omitted
     /// one.
     pub fn shape(&self) -> Shape {
-        let is_followed_by_omitted =
-            |shape: &Shape| self.digests.get(shape.data_shards()) == Some(&Self::OMITTED);
+        let is_next_shard_omitted =
+            |shape: &Shape| self.digests.get(shape.data_shards()) == Some(&Self::OMITTED_DIGEST);
         Shape::all()
-            .find(is_followed_by_omitted)
+            .find(is_next_shard_omitted)
             .unwrap_or(Shape::FULL)
     }
     /// Whether the digests, the length and the overrides are all consistent with one shape.
@@ -54,7 +54,7 @@ impl StripeRow {
         (1..=shape.data_bytes_max()).contains(&(self.data_bytes as usize))
             && ShardIndex::all()
                 .zip(&self.digests)
-                .all(|(index, digest)| shape.stores(index) == (*digest != Self::OMITTED))
+                .all(|(index, digest)| shape.stores(index) == (*digest != Self::OMITTED_DIGEST))
             && self.overrides.iter().all(|entry| shape.stores(entry.index))
     }
     /// Returns the indexes of the stored shards, in order.

@@ -118,11 +118,11 @@ impl Attributes {
     /// Returns whether Object Lock allows deleting the version at `now_ms`. `bypass_governance`
     /// overrides governance-mode retention.
     pub fn is_deletable(&self, now_ms: u64, bypass_governance: bool) -> bool {
-        let allows_delete = |retention: Retention| {
+        let retention_allows_delete = |retention: Retention| {
             retention.until_ms <= now_ms
                 || (bypass_governance && retention.mode == RetentionMode::Governance)
         };
-        !self.legal_hold && self.retention.is_none_or(allows_delete)
+        !self.legal_hold && self.retention.is_none_or(retention_allows_delete)
     }
 
     /// Returns whether `new_retention` may replace the current retention.

@@ -1,7 +1,7 @@
 //! Reads S3's XML responses with `quick-xml`.
 //!
 //! Lookups tolerate malformed text after the matching element, because error bodies may be
-//! truncated or come from a proxy. Only [`has_root`] requires a complete document.
+//! truncated or come from a proxy. Only [`has_complete_root`] requires a complete document.
 
 use quick_xml::Reader;
 use quick_xml::escape::unescape;
@@ -13,12 +13,12 @@ pub use quick_xml::escape::escape;
 /// Returns the raw content of each element with this name, at any depth. Skips self-closing
 /// elements such as `<a/>`.
 pub fn elements<'a>(xml: &'a str, name: &'a str) -> impl Iterator<Item = &'a str> {
-    elements_of(xml, [name]).map(|(_, content)| content)
+    elements_with_any_name(xml, [name]).map(|(_, content)| content)
 }
 
 /// Like [`elements`], but matches any of several names. Returns each element's name too, in
 /// document order.
-pub fn elements_of<'a, const N: usize>(
+pub fn elements_with_any_name<'a, const N: usize>(
     xml: &'a str,
     names: [&'a str; N],
 ) -> impl Iterator<Item = (&'a str, &'a str)> {
@@ -57,7 +57,7 @@ pub fn element_text(xml: &str, name: &str) -> Option<String> {
 }
 
 /// Returns whether the document's root element has this name, is well-formed and is complete.
-pub fn has_root(xml: &str, name: &str) -> bool {
+pub fn has_complete_root(xml: &str, name: &str) -> bool {
     let mut reader = Reader::from_str(xml);
     reader.config_mut().expand_empty_elements = true;
     loop {

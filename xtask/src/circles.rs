@@ -16,13 +16,13 @@ type ModulePath = Vec<String>;
 
 /// The modules of one crate, with the paths that each module imports and re-exports.
 #[derive(Default)]
-struct CrateModules {
+struct CrateImports {
     imported_paths: BTreeMap<ModulePath, BTreeSet<Vec<String>>>,
     reexports_by_module: BTreeMap<ModulePath, BTreeMap<String, Vec<String>>>,
 }
 
-impl CrateModules {
-    fn add(&mut self, file: &str, text: &str) {
+impl CrateImports {
+    fn add_file(&mut self, file: &str, text: &str) {
         let mut module: ModulePath = file
             .trim_end_matches(".rs")
             .split('/')
@@ -42,7 +42,7 @@ impl CrateModules {
         );
         let mut code_without_uses = String::new();
         for statement in code.split_inclusive(';') {
-            let Some(use_offset) = find_use(statement) else {
+            let Some(use_offset) = find_use_keyword(statement) else {
                 code_without_uses.push_str(statement);
                 continue;
             };
@@ -194,7 +194,7 @@ fn without_unit_tests(code: &str) -> &str {
 }
 
 /// Returns the position of the `use` keyword in a statement.
-fn find_use(statement: &str) -> Option<usize> {
+fn find_use_keyword(statement: &str) -> Option<usize> {
     statement
         .match_indices("use ")
         .map(|(offset, _)| offset)
@@ -256,8 +256,8 @@ fn inline_paths(code: &str) -> Vec<Vec<String>> {
 }
 
 /// Returns the workspace's crates, keyed by directory.
-fn load_crates() -> BTreeMap<String, CrateModules> {
-    let mut crates: BTreeMap<String, CrateModules> = BTreeMap::new();
+fn load_crates() -> BTreeMap<String, CrateImports> {
+    let mut crates: BTreeMap<String, CrateImports> = BTreeMap::new();
     for (path, text) in files("rs") {
         let Some((dir, file)) = path.split_once("/src/") else {
             continue;
@@ -266,7 +266,10 @@ fn load_crates() -> BTreeMap<String, CrateModules> {
             .split(['/', '.'])
             .any(|part| part == "tests" || part == "fuzz" || part.ends_with("_tests"));
         if !is_test && !EXCLUDED_CRATES.contains(&dir) {
-            crates.entry(dir.to_owned()).or_default().add(file, &text);
+            crates
+                .entry(dir.to_owned())
+                .or_default()
+                .add_file(file, &text);
         }
     }
     crates
@@ -292,10 +295,10 @@ fn no_import_cycles() {
 #[test]
 fn cycles_are_detected_in_every_import_form() {
     let count_cycle_edges = |files: &[(&str, &str)]| {
-        let mut modules = CrateModules::default();
+        let mut modules = CrateImports::default();
         files
             .iter()
-            .for_each(|(file, text)| modules.add(file, text));
+            .for_each(|(file, text)| modules.add_file(file, text));
         modules.find_cycle_imports().len()
     };
     assert_eq!(

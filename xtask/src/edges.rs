@@ -83,7 +83,7 @@ const CRATES_WITHOUT_TOKIO: &[&str] = &[
 
 /// The output of `cargo metadata`.
 #[derive(Deserialize)]
-struct Metadata {
+struct CargoMetadata {
     packages: Vec<Package>,
 }
 
@@ -102,21 +102,21 @@ struct Dependency {
 
 /// A dependency of `from` on `to`. Both names omit the prefix `tenfour-`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Edge {
+struct DependencyEdge {
     from: String,
     to: String,
 }
 
 /// Returns a message for every dependency that violates `ALLOWED_DEPENDENCIES`,
 /// `RESTRICTED_DEPENDENCIES` or `CRATES_WITHOUT_TOKIO`.
-fn find_violations(edges: &[Edge]) -> Vec<String> {
+fn find_violations(edges: &[DependencyEdge]) -> Vec<String> {
     let is_workspace_crate = |name: &str| {
         ALLOWED_DEPENDENCIES
             .iter()
             .any(|(crate_name, _)| *crate_name == name)
     };
     let mut messages = Vec::new();
-    for Edge { from, to } in edges {
+    for DependencyEdge { from, to } in edges {
         let allowed_dependencies = ALLOWED_DEPENDENCIES
             .iter()
             .find(|(name, _)| name == from)
@@ -149,7 +149,7 @@ fn find_violations(edges: &[Edge]) -> Vec<String> {
 
 /// Returns the normal and build dependencies that the workspace's manifests declare, including
 /// optional ones.
-fn declared_edges() -> Vec<Edge> {
+fn declared_edges() -> Vec<DependencyEdge> {
     let manifest_path = concat!(env!("CARGO_MANIFEST_DIR"), "/../Cargo.toml");
     let arguments = [
         "metadata",
@@ -168,14 +168,14 @@ fn declared_edges() -> Vec<Edge> {
         "{}",
         String::from_utf8_lossy(&output.stderr)
     );
-    let metadata: Metadata = serde_json::from_slice(&output.stdout)
+    let metadata: CargoMetadata = serde_json::from_slice(&output.stdout)
         .expect("failed to parse the output of cargo metadata");
     let short_name = |name: &str| name.strip_prefix("tenfour-").unwrap_or(name).to_owned();
     let mut edges = BTreeSet::new();
     for package in &metadata.packages {
         for dependency in &package.dependencies {
             if dependency.kind.as_deref() != Some("dev") {
-                edges.insert(Edge {
+                edges.insert(DependencyEdge {
                     from: short_name(&package.name),
                     to: short_name(&dependency.name),
                 });
@@ -204,7 +204,7 @@ fn workspace_has_only_allowed_dependencies() {
 
 #[test]
 fn forbidden_dependency_is_detected() {
-    let edge = |from: &str, to: &str| Edge {
+    let edge = |from: &str, to: &str| DependencyEdge {
         from: from.to_owned(),
         to: to.to_owned(),
     };

@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-pub fn root() -> PathBuf {
+pub fn workspace_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .parent()
         .expect("the xtask directory should have a parent")
@@ -14,7 +14,7 @@ pub fn root() -> PathBuf {
 /// Returns the root-relative path and the text of every workspace file with this extension.
 pub fn files(wanted_extension: &str) -> Vec<(String, String)> {
     let mut matching_files = Vec::new();
-    let mut dirs = vec![root()];
+    let mut dirs = vec![workspace_root()];
     while let Some(dir) = dirs.pop() {
         for entry_path in fs::read_dir(&dir)
             .expect("failed to list a workspace directory")
@@ -40,7 +40,7 @@ pub fn files(wanted_extension: &str) -> Vec<(String, String)> {
                 .is_some_and(|extension| extension == wanted_extension)
             {
                 let path = entry_path
-                    .strip_prefix(root())
+                    .strip_prefix(workspace_root())
                     .expect("the path should be inside the workspace")
                     .to_string_lossy()
                     .into_owned();

@@ -4,7 +4,7 @@
 //! without expanding macros. Rules that clippy can enforce (`unwrap`, undocumented `unsafe` blocks,
 //! `todo!`) are left to clippy.
 
-use crate::source::{files, root, split_code_and_comments};
+use crate::source::{files, split_code_and_comments, workspace_root};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -72,9 +72,9 @@ fn lint_violations(path: &str, text: &str) -> Vec<String> {
 /// Returns the paths that a document references. Relative link targets are resolved from the
 /// document's directory. Paths in backticks that start with a crate directory are resolved from the
 /// workspace root.
-fn referenced_paths(document: &str, text: &str) -> Vec<PathBuf> {
-    let dir = root()
-        .join(document)
+fn referenced_paths(document_path: &str, text: &str) -> Vec<PathBuf> {
+    let dir = workspace_root()
+        .join(document_path)
         .parent()
         .map(Path::to_path_buf)
         .unwrap_or_default();
@@ -89,16 +89,19 @@ fn referenced_paths(document: &str, text: &str) -> Vec<PathBuf> {
         span.chars()
             .all(|ch| ch.is_ascii_alphanumeric() || "/_-.".contains(ch))
             && span.starts_with(|ch: char| ch.is_ascii_lowercase())
-            && span
-                .match_indices('/')
-                .any(|(offset, _)| root().join(&span[..offset]).join("Cargo.toml").is_file())
+            && span.match_indices('/').any(|(offset, _)| {
+                workspace_root()
+                    .join(&span[..offset])
+                    .join("Cargo.toml")
+                    .is_file()
+            })
     };
     let quoted_paths = text
         .split('`')
         .skip(1)
         .step_by(2)
         .filter(is_workspace_path)
-        .map(|path| root().join(path));
+        .map(|path| workspace_root().join(path));
     links.chain(quoted_paths).collect()
 }
 
@@ -133,7 +136,8 @@ fn paths_in_documents_exist() {
 
 /// Returns the names of a directory's entries, without extensions.
 fn file_stems(dir: &str) -> BTreeSet<String> {
-    let entries = fs::read_dir(root().join(dir)).expect("failed to list a workspace directory");
+    let entries =
+        fs::read_dir(workspace_root().join(dir)).expect("failed to list a workspace directory");
     let file_stem_of = |path: PathBuf| {
         path.file_stem()
             .map(|stem| stem.to_string_lossy().into_owned())
@@ -148,8 +152,8 @@ fn file_stems(dir: &str) -> BTreeSet<String> {
 /// program is never fuzzed.
 #[test]
 fn every_fuzz_target_has_program_corpus_and_replay_test() {
-    let manifest =
-        fs::read_to_string(root().join("fuzz/Cargo.toml")).expect("failed to read fuzz/Cargo.toml");
+    let manifest = fs::read_to_string(workspace_root().join("fuzz/Cargo.toml"))
+        .expect("failed to read fuzz/Cargo.toml");
     let fuzz_targets = manifest.lines().filter_map(|line| {
         line.strip_prefix("path = \"fuzz_targets/")?
             .strip_suffix(".rs\"")

@@ -103,7 +103,7 @@ impl Directory {
         client_ids: BTreeSet<String>,
         thumbprints: BTreeSet<String>,
         tags: BTreeMap<String, String>,
-        creation: &CreationInfo,
+        creation_info: &CreationInfo,
     ) -> Result<(Changes, OidcProvider), IamError> {
         let name = provider_name_from_url(url)?.to_owned();
         let provider = OidcProvider {
@@ -111,7 +111,7 @@ impl Directory {
             url: url.to_owned(),
             client_ids,
             thumbprints,
-            created_s: creation.now_s,
+            created_s: creation_info.now_s,
             tags,
         };
         validate_provider(&provider)?;

@@ -10,7 +10,7 @@ pub struct Changes {
     /// New document texts, by document key. `None` removes the document.
     pub documents: Vec<(String, Option<String>)>,
     /// Changes to access keys, by access key id.
-    pub keys: Vec<(String, KeyChange)>,
+    pub access_keys: Vec<(String, KeyChange)>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -19,7 +19,7 @@ pub enum KeyChange {
     Create(String),
     SetEnabled(bool),
     /// The key's user was renamed. The string is the user's new name.
-    Rename(String),
+    RenameUser(String),
     Remove,
     /// Disables the key and destroys its secret. The key's record is kept, because the access key
     /// id also identifies the user as the owner of buckets and objects.
@@ -60,7 +60,7 @@ impl Changes {
     }
 
     pub(super) fn and_change_key(mut self, access_key: &str, change: KeyChange) -> Self {
-        self.keys.push((access_key.to_owned(), change));
+        self.access_keys.push((access_key.to_owned(), change));
         self
     }
 }

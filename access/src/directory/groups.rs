@@ -4,7 +4,7 @@ use super::Directory;
 use super::changes::{Changes, CreationInfo};
 use super::documents::{Group, User, document_key};
 use super::error::IamError;
-use super::names::{self, LONG_NAME_CHARS_MAX};
+use super::names::{self, GROUP_OR_POLICY_NAME_CHARS_MAX};
 use super::users::EntitySpec;
 
 impl Directory {
@@ -20,7 +20,7 @@ impl Directory {
     pub fn members<'a>(&'a self, group: &Group) -> impl Iterator<Item = &'a User> {
         let members = self
             .indexes
-            .members
+            .members_by_group
             .get(&group.entity.name.to_ascii_lowercase());
         members
             .filter_map(|name| self.users.get(name))
@@ -36,7 +36,12 @@ impl Directory {
         spec: EntitySpec<'_>,
         creation: &CreationInfo,
     ) -> Result<(Changes, Group), IamError> {
-        let entity = spec.into_entity("groupName", LONG_NAME_CHARS_MAX, "AGPA", creation)?;
+        let entity = spec.into_entity(
+            "groupName",
+            GROUP_OR_POLICY_NAME_CHARS_MAX,
+            "AGPA",
+            creation,
+        )?;
         self.check_group_name_free(&entity.name)?;
         let group = Group {
             entity,
@@ -59,16 +64,16 @@ impl Directory {
         &self,
         name: &str,
         new_name: Option<&str>,
-        path: Option<&str>,
+        new_path: Option<&str>,
     ) -> Result<Changes, IamError> {
         let mut group = self.group(name)?.clone();
-        if let Some(path) = path {
-            names::check_path(path)?;
-            path.clone_into(&mut group.entity.path);
+        if let Some(new_path) = new_path {
+            names::check_path(new_path)?;
+            new_path.clone_into(&mut group.entity.path);
         }
         let old_name = group.entity.name.clone();
         if let Some(new_name) = new_name {
-            names::check_name("newGroupName", new_name, LONG_NAME_CHARS_MAX)?;
+            names::check_name("newGroupName", new_name, GROUP_OR_POLICY_NAME_CHARS_MAX)?;
             new_name.clone_into(&mut group.entity.name);
         }
         let is_renamed =

@@ -4,7 +4,7 @@ use super::documents::{Document as _, PolicySet, User};
 use super::error::IamError;
 use super::permissions::PolicyHolder;
 use super::principals::session_arn;
-use super::{Directory, Entry};
+use super::{Directory, DocumentEntry};
 use crate::session::SessionSubject;
 use crate::{ACCOUNT, NamedPolicy, Policy, Principal, PrincipalKind, Session};
 use std::collections::{BTreeMap, HashMap};
@@ -120,11 +120,12 @@ impl Directory {
         let identity = match holder {
             PolicyHolder::User(name) => {
                 self.user(name)?;
-                self.identity_by_name(&name.to_ascii_lowercase())
+                self.identity_for_user_name(&name.to_ascii_lowercase())
             }
             PolicyHolder::Role(name) => {
                 let role_id = &self.role(name)?.entity.id;
-                self.role_identity(name, role_id, "session").map(Arc::new)
+                self.role_session_identity(name, role_id, "session")
+                    .map(Arc::new)
             }
             PolicyHolder::Group(name) => {
                 self.group(name)?;
@@ -139,21 +140,21 @@ impl Directory {
     }
 
     /// Returns the identity of a user. `user_name` must be in lower case.
-    pub(super) fn identity_by_name(&self, user_name: &str) -> Option<Arc<Identity>> {
+    pub(super) fn identity_for_user_name(&self, user_name: &str) -> Option<Arc<Identity>> {
         let entry = self.users.get(user_name)?;
-        entry.compiled.get_or_init(&self.generation, || {
-            self.user_identity(&entry.document).map(Arc::new)
+        entry.compiled.get_or_init(&self.snapshot_token, || {
+            self.build_user_identity(&entry.document).map(Arc::new)
         })
     }
 
-    fn user_identity(&self, user: &User) -> Option<Identity> {
+    fn build_user_identity(&self, user: &User) -> Option<Identity> {
         let mut policies =
             self.compile_policies(&user.rights, &format!("user {}", user.entity.name))?;
         for group_name in &user.groups {
-            let Entry { document, compiled } = self.groups.get(group_name)?;
+            let DocumentEntry { document, compiled } = self.groups.get(group_name)?;
             let holder_label = format!("group {}", document.entity.name);
             let compile = || self.compile_policies(&document.rights, &holder_label);
-            policies.extend(compiled.get_or_init(&self.generation, compile)?);
+            policies.extend(compiled.get_or_init(&self.snapshot_token, compile)?);
         }
         let boundary = self.compile_boundary(user.boundary.as_deref())?;
         Some(Identity {
@@ -181,12 +182,14 @@ impl Directory {
 
     /// Builds the identity of a session. Returns `None` if the session's user or role no longer
     /// exists, or if a managed policy attached to that user or role no longer exists.
-    pub(super) fn session_identity(&self, session: &Session) -> Option<Identity> {
+    pub(super) fn build_session_identity(&self, session: &Session) -> Option<Identity> {
         let subject_identity = match &session.subject {
             SessionSubject::User { access_key, .. } => {
                 (*self.identity_for_key(access_key)?).clone()
             }
-            SessionSubject::Role { role, id, name } => self.role_identity(role, id, name)?,
+            SessionSubject::Role { role, id, name } => {
+                self.role_session_identity(role, id, name)?
+            }
             SessionSubject::Federated {
                 access_key, name, ..
             } => self.federated_identity(access_key, name)?,
@@ -230,18 +233,19 @@ impl Directory {
         })
     }
 
-    fn role_identity(
+    fn role_session_identity(
         &self,
         role_name: &str,
         role_id: &str,
         session_name: &str,
     ) -> Option<Identity> {
-        let Entry { document, compiled } = self.roles.get(&role_name.to_ascii_lowercase())?;
+        let DocumentEntry { document, compiled } =
+            self.roles.get(&role_name.to_ascii_lowercase())?;
         // A role recreated with the same name is a different role.
         if document.entity.id != role_id {
             return None;
         }
-        let compile = || {
+        let compile_role_identity = || {
             let principal = Principal {
                 kind: PrincipalKind::AssumedRole,
                 arn: String::new(),
@@ -260,7 +264,9 @@ impl Directory {
                 ..Identity::new(principal)
             }))
         };
-        let mut identity = Arc::unwrap_or_clone(compiled.get_or_init(&self.generation, compile)?);
+        let mut identity = Arc::unwrap_or_clone(
+            compiled.get_or_init(&self.snapshot_token, compile_role_identity)?,
+        );
         identity.principal.arn = session_arn(document, session_name);
         identity.principal.id = format!("{role_id}:{session_name}");
         Some(identity)
@@ -295,8 +301,8 @@ impl Directory {
     }
 
     fn compile_managed_policy(&self, arn: &str) -> Option<Arc<NamedPolicy>> {
-        let Entry { document, compiled } = self.policy_entry(arn)?;
-        compiled.get_or_init(&self.generation, || {
+        let DocumentEntry { document, compiled } = self.policy_entry(arn)?;
+        compiled.get_or_init(&self.snapshot_token, || {
             compile_identity_policy(format!("policy {}", document.entity.name), document.text())
         })
     }

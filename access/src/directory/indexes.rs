@@ -6,12 +6,12 @@ use tenfour_types::SharedMap;
 
 /// A many-to-many map, stored as a sorted set of (key, value) pairs.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Relation(SharedMap<(String, String), ()>);
+pub(super) struct MultiMap(SharedMap<(String, String), ()>);
 
-impl Relation {
-    pub(super) fn set(&mut self, key: &str, value: &str, is_related: bool) {
+impl MultiMap {
+    pub(super) fn set(&mut self, key: &str, value: &str, is_present: bool) {
         self.0
-            .set((key.to_owned(), value.to_owned()), is_related.then_some(()));
+            .set((key.to_owned(), value.to_owned()), is_present.then_some(()));
     }
 
     /// Returns the values related to `key`, in sorted order.
@@ -28,18 +28,18 @@ pub(super) struct Indexes {
     /// All access keys, by access key id.
     pub(super) credentials: SharedMap<String, StoredCredential>,
     /// Maps an access key to the users whose documents list it.
-    pub(super) users_by_key: Relation,
+    pub(super) users_by_key: MultiMap,
     /// Maps a name to the *unlisted* keys (access keys that appear in no user's document) whose
     /// implicit user could take that name. Each key is entered under both its display name and its
     /// access key id.
-    pub(super) unlisted_keys_by_name: Relation,
+    pub(super) unlisted_keys_by_name: MultiMap,
     /// Maps an unlisted key to the name of its implicit user in `Directory::users`. An implicit
     /// user has no stored document, and is derived from the access key.
-    pub(super) implicit_users: SharedMap<String, String>,
+    pub(super) implicit_user_by_key: SharedMap<String, String>,
     /// Users whose documents cannot be parsed.
     pub(super) unparsable_users: SharedMap<String, ()>,
     /// Maps a group to its members.
-    pub(super) members: Relation,
+    pub(super) members_by_group: MultiMap,
     /// Maps a managed policy's ARN to `(attachment count, permissions boundary count)`.
     pub(super) policy_usage: SharedMap<String, (usize, usize)>,
 }
@@ -77,7 +77,7 @@ impl Indexes {
             .for_each(|access_key| self.users_by_key.set(access_key, name, is_added));
         user.groups
             .iter()
-            .for_each(|group| self.members.set(group, name, is_added));
+            .for_each(|group| self.members_by_group.set(group, name, is_added));
         self.update_policy_usage(&user.rights, user.boundary.as_ref(), is_added);
     }
 

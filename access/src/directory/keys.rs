@@ -18,7 +18,7 @@ pub const KEYS_PER_USER_MAX: usize = 2;
 
 /// An access key as shown in listings.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct KeyView<'a> {
+pub struct AccessKeyInfo<'a> {
     pub access_key: &'a str,
     pub is_enabled: bool,
     /// Creation time in seconds since the Unix epoch; 0 if unknown.
@@ -85,7 +85,8 @@ impl Directory {
                 user: user_name,
                 is_enabled: key.is_enabled && !is_retired,
             };
-            self.keys.insert(key.access_key.to_owned(), key_holder);
+            self.key_holders
+                .insert(key.access_key.to_owned(), key_holder);
         }
     }
 
@@ -113,14 +114,14 @@ impl Directory {
         }
         self.users.insert(map_key.clone(), user.into());
         self.indexes
-            .implicit_users
+            .implicit_user_by_key
             .insert(access_key.to_owned(), map_key.clone());
         map_key
     }
 
     /// Returns the user that holds a key, or `None` for root's keys and unknown keys.
     pub fn user_for_key(&self, access_key: &str) -> Option<&User> {
-        let key_holder = self.keys.get(access_key)?;
+        let key_holder = self.key_holders.get(access_key)?;
         self.users
             .get(key_holder.user.as_ref()?)
             .map(|entry| &entry.document)
@@ -135,16 +136,16 @@ impl Directory {
 
     /// Returns the user's access keys that exist in the cluster's metadata, including a retired
     /// key.
-    pub(super) fn stored_keys<'a>(&'a self, user: &'a User) -> impl Iterator<Item = &'a str> {
+    pub(super) fn existing_key_ids<'a>(&'a self, user: &'a User) -> impl Iterator<Item = &'a str> {
         user.all_access_keys()
             .map(String::as_str)
-            .filter(|key| self.keys.contains_key(*key))
+            .filter(|key| self.key_holders.contains_key(*key))
     }
 
-    pub fn user_keys<'a>(&'a self, user: &'a User) -> impl Iterator<Item = KeyView<'a>> {
+    pub fn user_keys<'a>(&'a self, user: &'a User) -> impl Iterator<Item = AccessKeyInfo<'a>> {
         user.keys.iter().filter_map(|(access_key, created_s)| {
-            let is_enabled = self.keys.get(access_key)?.is_enabled;
-            Some(KeyView {
+            let is_enabled = self.key_holders.get(access_key)?.is_enabled;
+            Some(AccessKeyInfo {
                 access_key,
                 is_enabled,
                 created_s: *created_s,
@@ -152,8 +153,8 @@ impl Directory {
         })
     }
 
-    pub fn root_keys(&self) -> impl Iterator<Item = KeyView<'_>> {
-        self.root_identities.keys().map(|access_key| KeyView {
+    pub fn root_keys(&self) -> impl Iterator<Item = AccessKeyInfo<'_>> {
+        self.root_identities.keys().map(|access_key| AccessKeyInfo {
             access_key,
             is_enabled: true,
             created_s: 0,
@@ -174,7 +175,7 @@ impl Directory {
                 KEYS_PER_USER_MAX,
             ));
         }
-        if self.keys.contains_key(access_key) {
+        if self.key_holders.contains_key(access_key) {
             return Err(IamError::EntityAlreadyExists(format!(
                 "The access key {access_key} already exists."
             )));
@@ -198,17 +199,17 @@ impl Directory {
     /// Removes an access key. If the key's id is the user's owner id, the key is retired instead
     /// (disabled, but its record is kept), so that the user keeps their buckets, quota and grants.
     ///
-    /// `owns_buckets` says whether any bucket records this key's id as its owner. If so, and the id
+    /// `key_owns_buckets` says whether any bucket records this key's id as its owner. If so, and the id
     /// is not the user's owner id, the call fails, because those buckets would pass to root.
     pub fn remove_key(
         &self,
         user_name: &str,
         access_key: &str,
-        owns_buckets: bool,
+        key_owns_buckets: bool,
     ) -> Result<Changes, IamError> {
         let mut user = self.user_with_key(user_name, access_key)?.clone();
         let is_owner_id = user.owner.as_deref() == Some(access_key);
-        if owns_buckets && !is_owner_id {
+        if key_owns_buckets && !is_owner_id {
             let message = format!(
                 "Cannot delete the access key {access_key} because it owns buckets. Delete the buckets \
                  first, deactivate the key instead, or transfer the buckets to root with `tenfour admin \
@@ -227,7 +228,8 @@ impl Directory {
 
     fn user_with_key(&self, user_name: &str, access_key: &str) -> Result<&User, IamError> {
         let user = self.user(user_name)?;
-        let has_key = user.keys.contains_key(access_key) && self.keys.contains_key(access_key);
+        let has_key =
+            user.keys.contains_key(access_key) && self.key_holders.contains_key(access_key);
         has_key
             .then_some(user)
             .ok_or_else(|| no_such_key_error(access_key))

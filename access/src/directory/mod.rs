@@ -29,7 +29,7 @@ pub use documents::{
 };
 pub use error::IamError;
 pub use identity::Identity;
-pub use keys::KeyView;
+pub use keys::AccessKeyInfo;
 pub use names::{escape_unprintable, is_valid_user_name};
 pub use permissions::PolicyHolder;
 pub use policies::no_such_version_error;
@@ -55,25 +55,24 @@ pub struct Credential<'a> {
 
 /// A document, and a cache of the parsed policies or identity derived from it.
 #[derive(Debug)]
-struct Entry<D, C> {
+struct DocumentEntry<D, C> {
     document: D,
     compiled: CompiledCache<C>,
 }
 
 /// A token that identifies one `Directory` snapshot. Tokens are compared by pointer.
-type Generation = Arc<()>;
+type SnapshotToken = Arc<()>;
 
 /// Caches a value compiled from a document. The value is valid only for the snapshot that computed
 /// it: snapshots share this cache along with the entry, but the value may depend on other
 /// documents, which can differ between snapshots.
 #[derive(Debug)]
-struct CompiledCache<C>(RwLock<Option<(Generation, C)>>);
+struct CompiledCache<C>(RwLock<Option<(SnapshotToken, C)>>);
 
 impl<C: Clone> CompiledCache<C> {
-    fn get_or_init(&self, generation: &Generation, compile: impl FnOnce() -> C) -> C {
-        if let Some((cached_generation, value)) =
-            &*self.0.read().unwrap_or_else(PoisonError::into_inner)
-            && Arc::ptr_eq(cached_generation, generation)
+    fn get_or_init(&self, generation: &SnapshotToken, compile: impl FnOnce() -> C) -> C {
+        if let Some((cached_token, value)) = &*self.0.read().unwrap_or_else(PoisonError::into_inner)
+            && Arc::ptr_eq(cached_token, generation)
         {
             return value.clone();
         }
@@ -84,7 +83,7 @@ impl<C: Clone> CompiledCache<C> {
     }
 }
 
-impl<D, C> From<D> for Entry<D, C> {
+impl<D, C> From<D> for DocumentEntry<D, C> {
     fn from(document: D) -> Self {
         Self {
             document,
@@ -94,9 +93,9 @@ impl<D, C> From<D> for Entry<D, C> {
 }
 
 /// Entries keyed by lower-case name.
-type Entries<D, C> = SharedMap<String, Entry<D, C>>;
+type Entries<D, C> = SharedMap<String, DocumentEntry<D, C>>;
 
-type PolicyEntry = Entry<ManagedPolicy, Option<Arc<NamedPolicy>>>;
+type PolicyEntry = DocumentEntry<ManagedPolicy, Option<Arc<NamedPolicy>>>;
 
 /// An immutable snapshot of all identities in the cluster.
 #[derive(Debug, Default)]
@@ -107,11 +106,11 @@ pub struct Directory {
     policies: SharedMap<String, PolicyEntry>,
     providers: SharedMap<String, OidcProvider>,
     account: Account,
-    keys: SharedMap<String, KeyHolder>,
+    key_holders: SharedMap<String, KeyHolder>,
     root_identities: SharedMap<String, Arc<Identity>>,
     indexes: Indexes,
-    generation: Generation,
-    sessions: SessionCache,
+    snapshot_token: SnapshotToken,
+    session_cache: SessionCache,
 }
 
 /// The user that an access key belongs to, and whether the key is enabled.
@@ -126,11 +125,11 @@ impl Directory {
     /// Returns the identity of an access key, or `None` if the key is unknown or disabled.
     pub fn identity_for_key(&self, access_key: &str) -> Option<Arc<Identity>> {
         let key_holder = self
-            .keys
+            .key_holders
             .get(access_key)
             .filter(|key_holder| key_holder.is_enabled)?;
         match &key_holder.user {
-            Some(user) => self.identity_by_name(user),
+            Some(user) => self.identity_for_user_name(user),
             None => self.root_identities.get(access_key).cloned(),
         }
     }
@@ -138,8 +137,8 @@ impl Directory {
     /// Returns the identity of a session, or `None` if the session was revoked or its user or role
     /// no longer exists.
     pub fn identity_for_session(&self, session: &Session) -> Option<Arc<Identity>> {
-        self.sessions
-            .get_or_insert_with(session, || self.session_identity(session))
+        self.session_cache
+            .get_or_insert_with(session, || self.build_session_identity(session))
     }
 
     /// Returns the users in name order.

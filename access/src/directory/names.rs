@@ -5,9 +5,9 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 /// Maximum length of a user or role name, in characters.
-pub const NAME_CHARS_MAX: usize = 64;
+pub const USER_OR_ROLE_NAME_CHARS_MAX: usize = 64;
 /// Maximum length of a group or policy name, in characters.
-pub const LONG_NAME_CHARS_MAX: usize = 128;
+pub const GROUP_OR_POLICY_NAME_CHARS_MAX: usize = 128;
 /// Maximum length of a path, in characters.
 const PATH_CHARS_MAX: usize = 512;
 /// Maximum number of tags per entity.
@@ -20,7 +20,7 @@ fn is_valid_name(name: &str, max_len: usize) -> bool {
 
 /// Whether `name` is a valid user name.
 pub fn is_valid_user_name(name: &str) -> bool {
-    is_valid_name(name, NAME_CHARS_MAX)
+    is_valid_name(name, USER_OR_ROLE_NAME_CHARS_MAX)
 }
 
 /// Escapes characters that control a terminal, reorder text, break a line, or are not allowed in
@@ -104,13 +104,13 @@ mod tests {
     fn names_and_paths_follow_iam_rules() {
         for name in ["a", "Alice.B+c=d,e@f-g_h", &"x".repeat(64)] {
             assert!(
-                check_name("userName", name, NAME_CHARS_MAX).is_ok(),
+                check_name("userName", name, USER_OR_ROLE_NAME_CHARS_MAX).is_ok(),
                 "{name}"
             );
         }
         for name in ["", "a b", "a/b", "ä", "a:b", "a*", &"x".repeat(65)] {
             assert!(
-                check_name("userName", name, NAME_CHARS_MAX).is_err(),
+                check_name("userName", name, USER_OR_ROLE_NAME_CHARS_MAX).is_err(),
                 "{name}"
             );
         }

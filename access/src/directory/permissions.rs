@@ -4,7 +4,7 @@ use super::Directory;
 use super::changes::Changes;
 use super::documents::PolicySet;
 use super::error::IamError;
-use super::names::{self, LONG_NAME_CHARS_MAX};
+use super::names::{self, GROUP_OR_POLICY_NAME_CHARS_MAX};
 use crate::Policy;
 use crate::policy::limits;
 
@@ -39,7 +39,7 @@ impl PolicyHolder<'_> {
 }
 
 impl Directory {
-    pub fn permissions(&self, holder: PolicyHolder<'_>) -> Result<&PolicySet, IamError> {
+    pub fn policy_set_of(&self, holder: PolicyHolder<'_>) -> Result<&PolicySet, IamError> {
         Ok(match holder {
             PolicyHolder::User(name) => &self.user(name)?.rights,
             PolicyHolder::Group(name) => &self.group(name)?.rights,
@@ -73,7 +73,7 @@ impl Directory {
 
     pub fn inline_policy(&self, holder: PolicyHolder<'_>, name: &str) -> Result<&str, IamError> {
         let policy = self
-            .permissions(holder)?
+            .policy_set_of(holder)?
             .inline
             .get(name)
             .map(String::as_str);
@@ -87,7 +87,7 @@ impl Directory {
         name: &str,
         text: &str,
     ) -> Result<Changes, IamError> {
-        names::check_name("policyName", name, LONG_NAME_CHARS_MAX)?;
+        names::check_name("policyName", name, GROUP_OR_POLICY_NAME_CHARS_MAX)?;
         self.update_policy_set(holder, |policy_set| {
             Policy::parse_identity(text)?;
             policy_set.inline.insert(name.to_owned(), text.to_owned());

@@ -3,7 +3,7 @@
 use super::changes::{Changes, CreationInfo};
 use super::documents::{Document as _, Entity, ManagedPolicy, PolicyVersion};
 use super::error::IamError;
-use super::names::{LONG_NAME_CHARS_MAX, check_tags};
+use super::names::{GROUP_OR_POLICY_NAME_CHARS_MAX, check_tags};
 use super::roles::check_description;
 use super::users::EntitySpec;
 use super::{Directory, PolicyEntry};
@@ -119,7 +119,12 @@ impl Directory {
         text: &str,
         creation: &CreationInfo,
     ) -> Result<(Changes, ManagedPolicy), IamError> {
-        let entity = spec.into_entity("policyName", LONG_NAME_CHARS_MAX, "ANPA", creation)?;
+        let entity = spec.into_entity(
+            "policyName",
+            GROUP_OR_POLICY_NAME_CHARS_MAX,
+            "ANPA",
+            creation,
+        )?;
         check_description(description.unwrap_or_default())?;
         check_policy_text(text)?;
         if self
@@ -153,7 +158,7 @@ impl Directory {
         &self,
         arn: &str,
         text: &str,
-        is_default: bool,
+        set_as_default: bool,
         creation: &CreationInfo,
     ) -> Result<(Changes, u32), IamError> {
         let mut policy = self.customer_policy(arn)?.clone();
@@ -173,7 +178,7 @@ impl Directory {
                 created_s: creation.now_s,
             },
         );
-        if is_default {
+        if set_as_default {
             policy.default = version_number;
         }
         Ok((Changes::put(&policy)?, version_number))
@@ -183,14 +188,14 @@ impl Directory {
         &self,
         arn: &str,
         version_number: u32,
-        creation: &CreationInfo,
+        change_info: &CreationInfo,
     ) -> Result<Changes, IamError> {
         let mut policy = self.customer_policy(arn)?.clone();
         if !policy.versions.contains_key(&version_number) {
             return Err(no_such_version_error(arn, version_number));
         }
         policy.default = version_number;
-        policy.updated_s = creation.now_s;
+        policy.updated_s = change_info.now_s;
         Changes::put(&policy)
     }
 
@@ -213,7 +218,7 @@ impl Directory {
     }
 
     /// Applies `modify` to a policy's tags.
-    pub fn tag_policy(
+    pub fn update_policy_tags(
         &self,
         arn: &str,
         modify: impl FnOnce(&mut BTreeMap<String, String>),

@@ -95,7 +95,7 @@ impl Directory {
                 }
                 ResolvedPrincipal::Missing(reason) => Some(reason),
             },
-            PolicyPrincipal::Bound { arn, id } => self
+            PolicyPrincipal::BoundToId { arn, id } => self
                 .current_arn(arn, id)
                 .is_none()
                 .then(|| format!("{arn} was deleted")),
@@ -178,13 +178,13 @@ impl Directory {
         };
         for statement in json
             .get_mut("Statement")
-            .map(as_mut_slice)
+            .map(one_or_many_as_slice)
             .unwrap_or_default()
         {
             for json_pointer in ["/Principal/AWS", "/NotPrincipal/AWS"] {
                 for principal_value in statement
                     .pointer_mut(json_pointer)
-                    .map(as_mut_slice)
+                    .map(one_or_many_as_slice)
                     .unwrap_or_default()
                 {
                     if let Some(new_arn) = principal_value
@@ -281,7 +281,7 @@ fn invalid_principal_error(reason: &str) -> PolicyError {
     PolicyError(format!("Invalid principal in policy: {reason}"))
 }
 
-fn as_mut_slice(value: &mut Value) -> &mut [Value] {
+fn one_or_many_as_slice(value: &mut Value) -> &mut [Value] {
     match value {
         Value::Array(values) => values,
         value => std::slice::from_mut(value),

@@ -4,7 +4,7 @@ use super::Directory;
 use super::changes::{Changes, CreationInfo};
 use super::documents::Role;
 use super::error::IamError;
-use super::names::{self, NAME_CHARS_MAX};
+use super::names::{self, USER_OR_ROLE_NAME_CHARS_MAX};
 use super::users::EntitySpec;
 use crate::policy::limits;
 use crate::{NamedPolicy, Policy};
@@ -88,10 +88,10 @@ impl Directory {
         &self,
         spec: EntitySpec<'_>,
         boundary: Option<&str>,
-        update: RoleUpdate<'_>,
+        initial_fields: RoleUpdate<'_>,
         creation: &CreationInfo,
     ) -> Result<(Changes, Role), IamError> {
-        let entity = spec.into_entity("roleName", NAME_CHARS_MAX, "AROA", creation)?;
+        let entity = spec.into_entity("roleName", USER_OR_ROLE_NAME_CHARS_MAX, "AROA", creation)?;
         if self.roles.contains_key(&entity.name.to_ascii_lowercase()) {
             let message = format!("Role with name {} already exists.", entity.name);
             return Err(IamError::EntityAlreadyExists(message));
@@ -103,7 +103,7 @@ impl Directory {
             session_s_max: *SESSION_DURATION_RANGE_S.start(),
             ..Role::default()
         };
-        update.apply_to(self, &mut role)?;
+        initial_fields.apply_to(self, &mut role)?;
         Ok((Changes::put(&role)?, role))
     }
 
@@ -114,7 +114,7 @@ impl Directory {
     }
 
     /// Applies `modify` to a role's tags.
-    pub fn tag_role(
+    pub fn update_role_tags(
         &self,
         name: &str,
         modify: impl FnOnce(&mut std::collections::BTreeMap<String, String>),

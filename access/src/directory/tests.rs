@@ -57,7 +57,7 @@ impl MockStore {
                 None => drop(self.documents.remove(&document_name)),
             }
         }
-        for (key, change) in changes.keys {
+        for (key, change) in changes.access_keys {
             match change {
                 KeyChange::Create(display_name) => {
                     drop(self.keys.insert(key, (display_name, true)));
@@ -67,7 +67,7 @@ impl MockStore {
                 KeyChange::SetEnabled(is_enabled) => {
                     self.keys.get_mut(&key).unwrap().1 = is_enabled;
                 }
-                KeyChange::Rename(display_name) => {
+                KeyChange::RenameUser(display_name) => {
                     self.keys.get_mut(&key).unwrap().0 = display_name;
                 }
             }
@@ -93,11 +93,11 @@ impl MockStore {
         let Some(identity) = self.directory().identity_for_key(access_key) else {
             return false;
         };
-        may_read(&identity)
+        identity_may_read(&identity)
     }
 }
 
-fn may_read(identity: &Identity) -> bool {
+fn identity_may_read(identity: &Identity) -> bool {
     let Identity {
         policies,
         boundary,
@@ -213,14 +213,14 @@ fn unparsable_policy_denies_access() {
         directory.put_inline_policy(PolicyHolder::User("ann"), "read", READ_POLICY)
     });
     assert!(store.may_read("A"));
-    let document = store.documents["user/ann"].clone();
+    let original_document = store.documents["user/ann"].clone();
     // Add an inline policy with an unknown future `Version`. It cannot be parsed, and might contain
     // a deny.
-    let future_format_document = document.replace(
+    let future_format_document = original_document.replace(
         r#""inline":{"#,
         r#""inline":{"later":"{\"Version\":\"2099-01-01\"}","#,
     );
-    assert_ne!(future_format_document, document);
+    assert_ne!(future_format_document, original_document);
     store
         .documents
         .insert("user/ann".into(), future_format_document);
@@ -233,7 +233,7 @@ fn unparsable_policy_denies_access() {
     assert!(store.directory().identity_for_key("B").is_some());
     store.documents.insert(
         "user/ann".into(),
-        document.replace(r#""attached":[]"#, r#""attached":["gone"]"#),
+        original_document.replace(r#""attached":[]"#, r#""attached":["gone"]"#),
     );
     assert!(!store.may_read("A"));
 }
@@ -381,9 +381,9 @@ fn deleting_role_ends_its_sessions() {
         "arn:aws:sts::000000000000:assumed-role/Job/run-1"
     );
     assert_eq!(identity.principal.id, format!("{role_id}:run-1"));
-    assert!(may_read(&identity));
+    assert!(identity_may_read(&identity));
     // A different session with the same access key must not get the cached identity.
-    assert!(!may_read(
+    assert!(!identity_may_read(
         &directory
             .identity_for_session(&role_session(&[DENY_POLICY]))
             .unwrap()
@@ -405,7 +405,7 @@ fn deleting_role_ends_its_sessions() {
 }
 
 #[test]
-fn federated_user_is_limited_by_issuer_and_session() {
+fn federated_user_is_limited_by_issuer_and_session_policies() {
     let mut store = MockStore::with_keys(&[("root", "root"), ("alice", "alice")]);
     store.commit(|directory| {
         directory.put_inline_policy(PolicyHolder::User("alice"), "p", READ_POLICY)
@@ -444,10 +444,13 @@ fn federated_user_is_limited_by_issuer_and_session() {
         directory.principal_tags(&federated_identity.principal),
         Some(&directory.user("alice").unwrap().entity.tags)
     );
-    assert!(may_read(&federated_identity) && !may_read(&session_identity("alice", &[]).unwrap()));
     assert!(
-        may_read(&session_identity("root", &[READ_POLICY]).unwrap())
-            && !may_read(&session_identity("root", &[]).unwrap())
+        identity_may_read(&federated_identity)
+            && !identity_may_read(&session_identity("alice", &[]).unwrap())
+    );
+    assert!(
+        identity_may_read(&session_identity("root", &[READ_POLICY]).unwrap())
+            && !identity_may_read(&session_identity("root", &[]).unwrap())
     );
     assert!(session_identity("nobody", &[READ_POLICY]).is_none());
 }

@@ -8,7 +8,7 @@ use super::documents::{
     Account, Document, Group, ManagedPolicy, OidcProvider, Role, User, document_key,
 };
 use super::indexes::StoredCredential;
-use super::{Credential, Directory, Entry};
+use super::{Credential, Directory, DocumentEntry};
 use std::collections::BTreeSet;
 
 /// Returns the names that a key's implicit user could get: the display name and the access key id.
@@ -47,7 +47,7 @@ impl Directory {
             policies: self.policies.clone(),
             providers: self.providers.clone(),
             account: self.account.clone(),
-            keys: self.keys.clone(),
+            key_holders: self.key_holders.clone(),
             root_identities: self.root_identities.clone(),
             indexes: self.indexes.clone(),
             ..Self::default()
@@ -63,7 +63,7 @@ impl Directory {
                 Some((ManagedPolicy::KIND, name)) => {
                     directory.policies.set(
                         name.to_owned(),
-                        parse_document::<ManagedPolicy>(text).map(Entry::from),
+                        parse_document::<ManagedPolicy>(text).map(DocumentEntry::from),
                     );
                 }
                 Some((OidcProvider::KIND, name)) => {
@@ -126,7 +126,7 @@ impl Directory {
                 .credentials
                 .set(access_key.to_owned(), stored_credential);
         }
-        directory.assign_keys(&affected_keys);
+        directory.assign_keys_to_users(&affected_keys);
         directory
     }
 
@@ -166,11 +166,11 @@ impl Directory {
         }
     }
 
-    /// Undoes [`Self::assign_keys`] for one key.
+    /// Undoes [`Self::assign_keys_to_users`] for one key.
     fn unassign_key(&mut self, access_key: &str) {
-        self.keys.remove(access_key);
+        self.key_holders.remove(access_key);
         self.root_identities.remove(access_key);
-        if let Some(name) = self.indexes.implicit_users.remove(access_key) {
+        if let Some(name) = self.indexes.implicit_user_by_key.remove(access_key) {
             self.users.remove(name.as_str());
         }
         for name in self
@@ -186,7 +186,7 @@ impl Directory {
         }
     }
 
-    fn assign_keys(&mut self, access_keys: &BTreeSet<String>) {
+    fn assign_keys_to_users(&mut self, access_keys: &BTreeSet<String>) {
         let indexes = self.indexes.clone();
         let keys: Vec<_> = access_keys
             .iter()
@@ -210,7 +210,8 @@ impl Directory {
         if let Some(new_user) = &user {
             self.indexes.update_user_indexes(name, new_user, true);
         }
-        self.users.set(name.to_owned(), user.map(Entry::from));
+        self.users
+            .set(name.to_owned(), user.map(DocumentEntry::from));
     }
 
     fn set_group(&mut self, name: &str, group: Option<Group>) {
@@ -222,11 +223,12 @@ impl Directory {
             self.indexes
                 .update_policy_usage(&new_group.rights, None, true);
         }
-        self.groups.set(name.to_owned(), group.map(Entry::from));
+        self.groups
+            .set(name.to_owned(), group.map(DocumentEntry::from));
     }
 
     fn set_role(&mut self, name: &str, role: Option<Role>) {
-        if let Some(Entry {
+        if let Some(DocumentEntry {
             document: old_role, ..
         }) = self.roles.get(name)
         {
@@ -237,7 +239,8 @@ impl Directory {
             self.indexes
                 .update_policy_usage(&new_role.rights, new_role.boundary.as_ref(), true);
         }
-        self.roles.set(name.to_owned(), role.map(Entry::from));
+        self.roles
+            .set(name.to_owned(), role.map(DocumentEntry::from));
     }
 }
 
@@ -272,18 +275,18 @@ mod tests {
         )
     }
 
-    fn credential(key_index: usize, name_index: usize, variant: usize) -> Credential<'static> {
+    fn credential(key_index: usize, name_index: usize, flags_choice: usize) -> Credential<'static> {
         Credential {
             access_key: NAMES[key_index],
             display_name: NAMES[name_index],
-            is_enabled: variant != 1,
-            is_root: variant == 2,
+            is_enabled: flags_choice != 1,
+            is_root: flags_choice == 2,
         }
     }
 
-    fn document(name: &str, key_index: usize, variant: usize) -> String {
+    fn user_or_role_document(name: &str, key_index: usize, content_choice: usize) -> String {
         let (keys, attached) = (BTreeMap::from([(NAMES[key_index], 1)]), [POLICY_ARN]);
-        match variant {
+        match content_choice {
             1 => "unparsable".to_owned(),
             2 => json!({ "entity": { "name": name }, "boundary": POLICY_ARN, "groups": ["g"] }).to_string(),
             _ => json!({ "entity": { "name": name }, "keys": keys, "rights": { "attached": attached } })
@@ -310,7 +313,7 @@ mod tests {
                     let document_key = format!("{}/{name}", if change_type == 8 { "role" } else { "user" });
                     match variant_index {
                         0 => documents.remove(&document_key),
-                        _ => documents.insert(document_key.clone(), document(&name, other_name_index, variant_index)),
+                        _ => documents.insert(document_key.clone(), user_or_role_document(&name, other_name_index, variant_index)),
                     };
                     changed_documents.insert(document_key);
                 }

@@ -3,7 +3,7 @@
 use super::changes::{Changes, CreationInfo, KeyChange};
 use super::documents::{Entity, User, document_key};
 use super::error::IamError;
-use super::names::{self, NAME_CHARS_MAX};
+use super::names::{self, USER_OR_ROLE_NAME_CHARS_MAX};
 use super::{Credential, Directory, names::check_tags};
 use std::collections::BTreeMap;
 
@@ -23,13 +23,13 @@ impl EntitySpec<'_> {
     /// Validates the spec and builds the entity, whose unique id starts with `id_prefix`.
     pub(super) fn into_entity(
         self,
-        name_parameter: &str,
+        parameter_name_for_errors: &str,
         max_name_len: usize,
         id_prefix: &str,
         creation: &CreationInfo,
     ) -> Result<Entity, IamError> {
         let path = self.path.unwrap_or("/");
-        names::check_name(name_parameter, self.name, max_name_len)?;
+        names::check_name(parameter_name_for_errors, self.name, max_name_len)?;
         names::check_path(path)?;
         check_tags(&self.tags)?;
         Ok(Entity {
@@ -59,7 +59,7 @@ impl Directory {
         boundary: Option<&str>,
         creation: &CreationInfo,
     ) -> Result<(Changes, User), IamError> {
-        let entity = spec.into_entity("userName", NAME_CHARS_MAX, "AIDA", creation)?;
+        let entity = spec.into_entity("userName", USER_OR_ROLE_NAME_CHARS_MAX, "AIDA", creation)?;
         self.check_user_name_free(&entity.name)?;
         let boundary = boundary.map(|arn| self.attachable_arn(arn)).transpose()?;
         let user = User {
@@ -89,7 +89,11 @@ impl Directory {
     /// created access key `key`. Returns no changes if the key's display name is already taken or
     /// is not a valid user name: the key's user is then named after the access key id, which may
     /// not be a valid document name.
-    pub fn record_creation(&self, key: Credential<'_>, now_s: u64) -> Result<Changes, IamError> {
+    pub fn persist_user_of_new_key(
+        &self,
+        key: Credential<'_>,
+        now_s: u64,
+    ) -> Result<Changes, IamError> {
         let (name, access_key) = (key.display_name, key.access_key);
         let directory =
             self.with_updates([(access_key, Some(key))].into_iter(), std::iter::empty());
@@ -98,7 +102,7 @@ impl Directory {
             .ok()
             .filter(|user| user.entity.id == access_key);
         let Some(mut user) = new_user
-            .filter(|_| names::check_name("userName", name, NAME_CHARS_MAX).is_ok())
+            .filter(|_| names::check_name("userName", name, USER_OR_ROLE_NAME_CHARS_MAX).is_ok())
             .cloned()
         else {
             return Ok(Changes::default());
@@ -113,17 +117,17 @@ impl Directory {
         &self,
         name: &str,
         new_name: Option<&str>,
-        path: Option<&str>,
+        new_path: Option<&str>,
     ) -> Result<Changes, IamError> {
         let mut user = self.user(name)?.clone();
-        if let Some(path) = path {
-            names::check_path(path)?;
-            path.clone_into(&mut user.entity.path);
+        if let Some(new_path) = new_path {
+            names::check_path(new_path)?;
+            new_path.clone_into(&mut user.entity.path);
         }
         let Some(new_name) = new_name.filter(|new_name| *new_name != user.entity.name) else {
             return Changes::put(&user);
         };
-        names::check_name("newUserName", new_name, NAME_CHARS_MAX)?;
+        names::check_name("newUserName", new_name, USER_OR_ROLE_NAME_CHARS_MAX)?;
         if !new_name.eq_ignore_ascii_case(name) {
             self.check_user_name_free(new_name)?;
         }
@@ -133,15 +137,15 @@ impl Directory {
             changes = changes.and_remove::<User>(&old_name);
         }
         let add_key_rename = |changes: Changes, access_key: &str| {
-            changes.and_change_key(access_key, KeyChange::Rename(new_name.to_owned()))
+            changes.and_change_key(access_key, KeyChange::RenameUser(new_name.to_owned()))
         };
         Ok(self
-            .stored_keys(&user)
+            .existing_key_ids(&user)
             .fold(changes.and_put(&user)?, add_key_rename))
     }
 
     /// Applies `modify` to a user's tags.
-    pub fn tag_user(
+    pub fn update_user_tags(
         &self,
         name: &str,
         modify: impl FnOnce(&mut BTreeMap<String, String>),
@@ -214,7 +218,7 @@ impl Directory {
     /// Deletes a user together with its access keys, policies and memberships.
     pub fn force_delete_user(&self, name: &str) -> Result<Changes, IamError> {
         let user = self.user(name)?;
-        let keys = self.stored_keys(user);
+        let keys = self.existing_key_ids(user);
         Ok(keys.fold(Changes::remove(user), |changes, access_key| {
             changes.and_change_key(access_key, KeyChange::Remove)
         }))

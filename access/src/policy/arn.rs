@@ -9,7 +9,7 @@ const PART_COUNT: usize = 6;
 
 /// A pattern that matches one or more resources.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Arn {
+pub(super) enum ArnPattern {
     /// `*`
     All,
     /// The first five parts have no wildcards or variables, so the whole ARN can be matched as one
@@ -19,7 +19,7 @@ pub(super) enum Arn {
     PerPart(Box<[Pattern; PART_COUNT]>),
 }
 
-impl Arn {
+impl ArnPattern {
     pub(super) fn parse(text: &str, has_variables: bool) -> Result<Self, ParseError> {
         if text == "*" {
             return Ok(Self::All);
@@ -33,8 +33,8 @@ impl Arn {
             return Err(invalid_arn_error());
         }
         let syntax = PatternSyntax {
-            has_wildcards: true,
-            has_variables,
+            supports_wildcards: true,
+            supports_variables: has_variables,
         };
         if !parts[..PART_COUNT - 1]
             .iter()

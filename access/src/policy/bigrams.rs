@@ -10,7 +10,7 @@
 
 use crate::Request;
 
-const FILTER_WORDS: usize = 4;
+const FILTER_U64_WORDS: usize = 4;
 
 /// A request prepared for matching against many statements: its action is in lower case, and its
 /// resource's bigrams are precomputed.
@@ -31,11 +31,11 @@ impl<'a> PreparedRequest<'a> {
 
 /// A Bloom filter of pairs of adjacent bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Bigrams([u64; FILTER_WORDS]);
+pub(crate) struct Bigrams([u64; FILTER_U64_WORDS]);
 
 impl Bigrams {
     /// The set of all bigrams. Intersecting it with another set yields that set.
-    pub(super) const ALL: Self = Self([u64::MAX; FILTER_WORDS]);
+    pub(super) const ALL: Self = Self([u64::MAX; FILTER_U64_WORDS]);
 
     pub(crate) fn from_text(text: &str) -> Self {
         let mut bigrams = Self::default();

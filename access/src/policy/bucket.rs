@@ -1,7 +1,7 @@
 //! S3's additional checks on bucket policies. These checks reject resources outside the bucket,
 //! unknown actions, and actions that apply to none of the listed resources.
 
-use super::arn::Arn;
+use super::arn::ArnPattern;
 use super::error::ParseError;
 use super::pattern::Pattern;
 use super::statement::{MatchList, Statement};
@@ -128,7 +128,7 @@ pub(super) fn check_statement(statement: &Statement, bucket: &str) -> Result<(),
         .resources
         .as_ref()
         .is_some_and(|resources| !resources.is_negated);
-    let (bucket_arns, object_arns): (Vec<&Arn>, Vec<&Arn>) =
+    let (bucket_arns, object_arns): (Vec<&ArnPattern>, Vec<&ArnPattern>) =
         resources.partition(|arn| arn.is_bucket(bucket));
     let MatchList { list, is_negated } = &statement.actions;
     for action in list {

@@ -8,7 +8,7 @@ use super::error::{ParseError, PolicyError};
 use super::principals::PolicyPrincipal;
 use super::statement::Statement;
 use crate::condition_keys::{
-    KeyAvailability, availability, is_provider_key, with_dependent_actions,
+    KeyAvailability, availability, is_identity_provider_key, with_dependent_actions,
 };
 
 /// Reports a statement that has no effect at all, or no effect for one of its principals.
@@ -38,7 +38,7 @@ impl Policy {
                              tags are not supported"
                         )
                     }
-                    Some(KeyAvailability::Actions(_))
+                    Some(KeyAvailability::OnlyActions(_))
                         if !statement.is_allow && is_never_satisfied(statement, condition) =>
                     {
                         format!(
@@ -115,8 +115,8 @@ fn is_never_satisfied(statement: &Statement, condition: &Condition) -> bool {
     let is_bucket_policy = statement.principals.is_some() && statement.resources.is_some();
     let covers_only_s3 = is_bucket_policy || has_only_s3_actions(statement);
     let is_key_always_absent = match availability(key) {
-        Some(KeyAvailability::General) => false,
-        Some(KeyAvailability::Actions(actions)) => {
+        Some(KeyAvailability::AnyAction) => false,
+        Some(KeyAvailability::OnlyActions(actions)) => {
             !with_dependent_actions(actions).any(|action| statement.covers_action(action))
         }
         Some(KeyAvailability::Absent) => true,
@@ -127,8 +127,10 @@ fn is_never_satisfied(statement: &Statement, condition: &Condition) -> bool {
         // provider.
         None => {
             covers_only_s3
-                || !(is_provider_key(key) || key.starts_with("iam:") || key.starts_with("sts:"))
+                || !(is_identity_provider_key(key)
+                    || key.starts_with("iam:")
+                    || key.starts_with("sts:"))
         }
     };
-    is_key_always_absent && !condition.holds_without_key()
+    is_key_always_absent && !condition.holds_if_key_is_missing()
 }

@@ -1,6 +1,6 @@
 //! Parsing and evaluation of policy conditions.
 
-use super::arn::Arn;
+use super::arn::ArnPattern;
 use super::error::ParseError;
 use super::json::Json;
 use super::pattern::{Pattern, PatternSyntax};
@@ -13,7 +13,7 @@ use std::cmp::Ordering;
 
 /// The condition key for the source of a copy, with values of the form `bucket/key`. A policy may
 /// write the value with a leading slash, because some clients send it that way.
-pub const COPY_SOURCE: &str = "s3:x-amz-copy-source";
+pub const COPY_SOURCE_KEY: &str = "s3:x-amz-copy-source";
 
 /// One condition operator applied to one condition key.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -42,7 +42,7 @@ enum Quantifier {
 pub(super) enum Operator {
     String(Box<[Pattern]>),
     StringIgnoreCase(Box<[Pattern]>),
-    Arn(Box<[Arn]>),
+    Arn(Box<[ArnPattern]>),
     Number(Comparison, Box<[i128]>),
     Date(Comparison, Box<[i128]>),
     Bool(Box<[bool]>),
@@ -79,20 +79,20 @@ impl Condition {
     /// Parses the keys and values listed under one operator of a `Condition` element. Returns one
     /// condition per key.
     pub(super) fn parse_all(
-        operator: &str,
-        keys: &Json,
+        full_operator_name: &str,
+        values_by_key: &Json,
         has_variables: bool,
     ) -> Result<Vec<Self>, ParseError> {
-        let Json::Object(keys) = keys else {
+        let Json::Object(values_by_key) = values_by_key else {
             return Err(ParseError::new(
                 "Syntax errors in policy. A condition operator must map keys to values",
             ));
         };
         let parse = |(key, values): &(String, Json)| {
-            Self::parse(operator, key, values, has_variables)
+            Self::parse(full_operator_name, key, values, has_variables)
                 .map_err(|error| error.with_location(key))
         };
-        keys.iter().map(parse).collect()
+        values_by_key.iter().map(parse).collect()
     }
 
     fn parse(
@@ -116,7 +116,7 @@ impl Condition {
             .map_or((false, name), |name| (true, name));
         let (is_negated, non_negated_name) = split_negation(name);
         let mut values = scalar_strings(values)?;
-        if key.eq_ignore_ascii_case(COPY_SOURCE) {
+        if key.eq_ignore_ascii_case(COPY_SOURCE_KEY) {
             values
                 .iter_mut()
                 .for_each(|value| *value = value.strip_prefix('/').unwrap_or(value));
@@ -142,7 +142,7 @@ impl Condition {
     /// statement.
     pub(super) fn holds(&self, request: &Request<'_>, is_allow_statement: bool) -> bool {
         let values = request
-            .values(&self.key)
+            .condition_values(&self.key)
             .filter(|values| values.iter().next().is_some());
         if let Operator::Null(expected_missing) = &self.operator {
             return expected_missing.contains(&values.is_none());
@@ -153,14 +153,14 @@ impl Condition {
             self.quantifier == Quantifier::Single || values.iter().any(|value| !value.is_empty())
         });
         let Some(values) = values else {
-            return self.holds_without_key();
+            return self.holds_if_key_is_missing();
         };
         self.holds_for_values(values, request)
             .unwrap_or(!is_allow_statement)
     }
 
     /// Whether the condition holds for a request that lacks its key.
-    pub(super) fn holds_without_key(&self) -> bool {
+    pub(super) fn holds_if_key_is_missing(&self) -> bool {
         match (&self.operator, self.quantifier) {
             (Operator::Null(expected_missing), _) => expected_missing.contains(&true),
             (_, Quantifier::All) => true,
@@ -243,8 +243,8 @@ impl Operator {
                 Pattern::parse(
                     text,
                     PatternSyntax {
-                        has_wildcards,
-                        has_variables,
+                        supports_wildcards: has_wildcards,
+                        supports_variables: has_variables,
                     },
                 )
             };
@@ -284,7 +284,7 @@ impl Operator {
             "StringEqualsIgnoreCase" => Self::StringIgnoreCase(parse_patterns(false)?),
             "StringLike" => Self::String(parse_patterns(true)?),
             "ArnEquals" | "ArnLike" => {
-                let parse_arn = |text: &str| Arn::parse(text, has_variables).ok();
+                let parse_arn = |text: &str| ArnPattern::parse(text, has_variables).ok();
                 Self::Arn(parse_each(values, "an ARN", parse_arn)?)
             }
             "Bool" => Self::Bool(parse_each(values, "a boolean", parse_boolean)?),

@@ -15,9 +15,9 @@ const WILDCARDS_MAX: usize = 128;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct PatternSyntax {
     /// Whether `*` and `?` are wildcards.
-    pub(super) has_wildcards: bool,
+    pub(super) supports_wildcards: bool,
     /// Whether policy variables such as `${aws:username}` are substituted.
-    pub(super) has_variables: bool,
+    pub(super) supports_variables: bool,
 }
 
 /// A parsed string pattern.
@@ -153,7 +153,7 @@ fn resolve_token<'a>(token: &'a Token, request: &Request<'a>) -> Option<&'a str>
     match token {
         Token::Text(text) => Some(text),
         Token::Variable(key, default_value) => request
-            .values(key)
+            .condition_values(key)
             .and_then(super::super::request::ConditionValues::single)
             .or(default_value.as_deref()),
         Token::AnyString | Token::AnyChar => None,
@@ -162,28 +162,28 @@ fn resolve_token<'a>(token: &'a Token, request: &Request<'a>) -> Option<&'a str>
 
 fn tokenize(text: &str, syntax: PatternSyntax) -> Result<Vec<Token>, ParseError> {
     let (mut parsed_tokens, mut literal, mut rest) = (Vec::new(), String::new(), text);
-    let mut wildcard_count = 0;
+    let mut wildcard_and_variable_count = 0;
     while let Some(character) = rest.chars().next() {
-        let remainder = &rest[character.len_utf8()..];
+        let after_character = &rest[character.len_utf8()..];
         let token = match character {
-            '*' if syntax.has_wildcards => Token::AnyString,
-            '?' if syntax.has_wildcards => Token::AnyChar,
-            '$' if syntax.has_variables && remainder.starts_with('{') => {
-                let (variable, remainder) = parse_variable(rest)?;
-                rest = remainder;
+            '*' if syntax.supports_wildcards => Token::AnyString,
+            '?' if syntax.supports_wildcards => Token::AnyChar,
+            '$' if syntax.supports_variables && after_character.starts_with('{') => {
+                let (variable, after_character) = parse_variable(rest)?;
+                rest = after_character;
                 match variable {
                     Token::Text(text) => literal.push_str(&text),
                     variable => {
                         flush_literal(&mut parsed_tokens, &mut literal);
                         parsed_tokens.push(variable);
-                        wildcard_count += 1;
+                        wildcard_and_variable_count += 1;
                     }
                 }
                 continue;
             }
             character => {
                 literal.push(character);
-                rest = remainder;
+                rest = after_character;
                 continue;
             }
         };
@@ -191,12 +191,12 @@ fn tokenize(text: &str, syntax: PatternSyntax) -> Result<Vec<Token>, ParseError>
         // Collapse consecutive `*`.
         if token != Token::AnyString || parsed_tokens.last() != Some(&Token::AnyString) {
             parsed_tokens.push(token);
-            wildcard_count += 1;
+            wildcard_and_variable_count += 1;
         }
-        rest = remainder;
+        rest = after_character;
     }
     flush_literal(&mut parsed_tokens, &mut literal);
-    if wildcard_count > WILDCARDS_MAX {
+    if wildcard_and_variable_count > WILDCARDS_MAX {
         return Err(ParseError::new(format!(
             "A policy value may contain at most {WILDCARDS_MAX} wildcards and variables"
         )));

@@ -2,7 +2,7 @@
 //! buckets or keys a place to start browsing.
 
 use super::Policy;
-use super::arn::Arn;
+use super::arn::ArnPattern;
 use crate::request::Request;
 
 impl Policy {
@@ -19,8 +19,8 @@ impl Policy {
             .filter(|resources| !resources.is_negated)
             .flat_map(|resources| &resources.list)
             .filter_map(|arn| match arn {
-                Arn::SinglePattern(pattern) => Some(pattern.resolved_prefix(request)),
-                Arn::All | Arn::PerPart(_) => None,
+                ArnPattern::SinglePattern(pattern) => Some(pattern.resolved_prefix(request)),
+                ArnPattern::All | ArnPattern::PerPart(_) => None,
             })
             .collect()
     }

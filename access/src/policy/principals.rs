@@ -16,7 +16,7 @@ pub(crate) enum PolicyPrincipal {
     Arn(Box<str>),
     /// A principal that the policy names by ARN, but that is matched by unique id. `id` is the id
     /// of the user or role that had the ARN when the policy was stored.
-    Bound { arn: Box<str>, id: Box<str> },
+    BoundToId { arn: Box<str>, id: Box<str> },
     /// A `CanonicalUser` entry: a user's canonical id.
     Canonical(Box<str>),
     /// An identity provider.
@@ -121,14 +121,14 @@ impl PolicyPrincipal {
     /// Returns how this entry matches `principal`, if it does.
     pub(super) fn matches(&self, principal: &Principal) -> Option<PrincipalMatch> {
         let direct_match_if = |is_match: bool| is_match.then_some(PrincipalMatch::Direct);
-        let match_without_issuer = match self {
+        let own_match = match self {
             Self::Wildcard => Some(PrincipalMatch::Wildcard),
             Self::Account => principal.is_in_account().then_some(PrincipalMatch::Account),
             Self::Arn(arn) if **arn == *principal.arn => Some(PrincipalMatch::Direct),
             Self::Arn(arn) => {
                 (principal.role.as_deref() == Some(arn)).then_some(PrincipalMatch::RoleOrIssuer)
             }
-            Self::Bound { id, .. } => match principal.kind {
+            Self::BoundToId { id, .. } => match principal.kind {
                 PrincipalKind::AssumedRole if principal.id.split(':').next() == Some(id) => {
                     Some(PrincipalMatch::RoleOrIssuer)
                 }
@@ -149,7 +149,7 @@ impl PolicyPrincipal {
             }
             Self::OtherAccount(_) => None,
         };
-        match_without_issuer.or_else(|| {
+        own_match.or_else(|| {
             self.matches(principal.issuer.as_deref()?)
                 .map(|_| PrincipalMatch::RoleOrIssuer)
         })
@@ -179,7 +179,7 @@ pub(super) fn is_exempt(entries: &[PolicyPrincipal], principal: &Principal) -> b
             matches!(
                 entry,
                 PolicyPrincipal::Arn(_)
-                    | PolicyPrincipal::Bound { .. }
+                    | PolicyPrincipal::BoundToId { .. }
                     | PolicyPrincipal::Canonical(_)
             )
         }),

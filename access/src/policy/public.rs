@@ -1,7 +1,7 @@
 //! S3's definition of a public policy: one whose grants are not limited to specific principals or
 //! networks.
 
-use super::arn::Arn;
+use super::arn::ArnPattern;
 use super::condition::{Condition, Operator};
 use super::pattern::Pattern;
 use super::principals::PolicyPrincipal;
@@ -37,10 +37,12 @@ pub(super) fn is_public(statement: &Statement) -> bool {
                 )
             })
     });
-    statement.is_allow && has_public_principal && !statement.conditions.iter().any(restricts_access)
+    statement.is_allow
+        && has_public_principal
+        && !statement.conditions.iter().any(makes_statement_non_public)
 }
 
-fn restricts_access(condition: &Condition) -> bool {
+fn makes_statement_non_public(condition: &Condition) -> bool {
     // A condition that an anonymous request satisfies does not restrict access. Test this
     // explicitly, because anonymous requests do have values for some keys: `aws:userid` is
     // `anonymous`, for example.
@@ -63,7 +65,7 @@ fn restricts_access(condition: &Condition) -> bool {
             RESTRICTING_KEYS.contains(&&*condition.key) && patterns.iter().all(Pattern::is_literal)
         }
         Operator::Arn(arns) => {
-            RESTRICTING_KEYS.contains(&&*condition.key) && arns.iter().all(Arn::is_literal)
+            RESTRICTING_KEYS.contains(&&*condition.key) && arns.iter().all(ArnPattern::is_literal)
         }
         _ => false,
     }

@@ -1,6 +1,6 @@
 //! Parsing and matching of policy statements.
 
-use super::arn::Arn;
+use super::arn::ArnPattern;
 use super::bigrams::{Bigrams, PreparedRequest};
 use super::condition::Condition;
 use super::error::ParseError;
@@ -47,7 +47,7 @@ pub(super) struct Statement {
     /// matching.
     pub(super) actions: MatchList<Pattern>,
     /// `None` in trust policies, which apply to their role.
-    pub(super) resources: Option<MatchList<Arn>>,
+    pub(super) resources: Option<MatchList<ArnPattern>>,
     /// Bigrams (pairs of adjacent bytes) that occur in every resource ARN that the statement
     /// matches. Used to skip the statement quickly for requests that cannot match.
     resource_bigrams: Bigrams,
@@ -97,14 +97,17 @@ impl Statement {
             actions: elements.parse_actions(kind)?,
             resource_bigrams: resources
                 .as_ref()
-                .map_or_else(Bigrams::default, common_bigrams),
+                .map_or_else(Bigrams::default, bigrams_common_to_all),
             resources,
             conditions: elements.parse_conditions(has_variables)?,
         })
     }
 
     /// Whether the action, resource and conditions match the request. The principal is not checked.
-    pub(super) fn applies_to(&self, prepared_request: &PreparedRequest<'_>) -> bool {
+    pub(super) fn applies_ignoring_principal(
+        &self,
+        prepared_request: &PreparedRequest<'_>,
+    ) -> bool {
         let request = &prepared_request.request;
         self.resource_bigrams
             .is_subset_of(&prepared_request.resource_bigrams)
@@ -138,7 +141,7 @@ impl Statement {
     }
 }
 
-fn common_bigrams(resources: &MatchList<Arn>) -> Bigrams {
+fn bigrams_common_to_all(resources: &MatchList<ArnPattern>) -> Bigrams {
     if resources.is_negated {
         return Bigrams::default();
     }
@@ -172,7 +175,7 @@ impl<'a> StatementElements<'a> {
 
     /// Looks up an element such as `Action` or its negated form `NotAction`. Returns the value and
     /// whether the negated form was found. Fails if both forms are present.
-    fn get_or_negated(
+    fn get_either_form(
         &self,
         name: &'static str,
         negated_name: &'static str,
@@ -207,7 +210,7 @@ impl<'a> StatementElements<'a> {
         kind: PolicyKind,
         is_allow: bool,
     ) -> Result<Option<MatchList<PolicyPrincipal>>, ParseError> {
-        match (self.get_or_negated("Principal", "NotPrincipal")?, kind) {
+        match (self.get_either_form("Principal", "NotPrincipal")?, kind) {
             (None, PolicyKind::Identity) => Ok(None),
             (Some(_), PolicyKind::Identity) => Err(ParseError::new(
                 "Policy document should not specify a principal.",
@@ -233,7 +236,7 @@ impl<'a> StatementElements<'a> {
     }
 
     fn parse_actions(&self, kind: PolicyKind) -> Result<MatchList<Pattern>, ParseError> {
-        let element = self.get_or_negated("Action", "NotAction")?;
+        let element = self.get_either_form("Action", "NotAction")?;
         let (element, is_negated) =
             element.ok_or_else(|| ParseError::new("Policy statement must contain actions."))?;
         let element_name = if is_negated { "NotAction" } else { "Action" };
@@ -263,8 +266,8 @@ impl<'a> StatementElements<'a> {
             Pattern::parse(
                 &action,
                 PatternSyntax {
-                    has_wildcards: true,
-                    has_variables: false,
+                    supports_wildcards: true,
+                    supports_variables: false,
                 },
             )
         };
@@ -281,8 +284,8 @@ impl<'a> StatementElements<'a> {
         &self,
         kind: PolicyKind,
         has_variables: bool,
-    ) -> Result<Option<MatchList<Arn>>, ParseError> {
-        let (element, is_negated) = match (self.get_or_negated("Resource", "NotResource")?, kind) {
+    ) -> Result<Option<MatchList<ArnPattern>>, ParseError> {
+        let (element, is_negated) = match (self.get_either_form("Resource", "NotResource")?, kind) {
             (None, PolicyKind::Trust) => return Ok(None),
             (Some(_), PolicyKind::Trust) => {
                 return Err(ParseError::new("Has prohibited field Resource"));
@@ -296,7 +299,7 @@ impl<'a> StatementElements<'a> {
             "Resource"
         };
         let parse_resource =
-            |text: &str| Arn::parse(text, has_variables)?.check_variable_position(text);
+            |text: &str| ArnPattern::parse(text, has_variables)?.check_variable_position(text);
         let list = parse_list(
             element,
             "Policy statement must contain resources.",
@@ -318,8 +321,8 @@ impl<'a> StatementElements<'a> {
             }
         };
         let mut all_conditions = Vec::new();
-        for (operator, keys) in operators {
-            let conditions = Condition::parse_all(operator, keys, has_variables);
+        for (operator, values_by_key) in operators {
+            let conditions = Condition::parse_all(operator, values_by_key, has_variables);
             all_conditions.extend(
                 conditions
                     .map_err(|error| error.with_location(operator).with_location("Condition"))?,

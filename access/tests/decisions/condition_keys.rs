@@ -39,8 +39,8 @@ fn documented_keys_are_available_for_their_actions() {
         let key_availability = availability(key).unwrap_or_else(|| panic!("{key} is unknown"));
         for action in words {
             let is_supplied = match key_availability {
-                KeyAvailability::General => true,
-                KeyAvailability::Actions(actions) => with_dependent_actions(actions)
+                KeyAvailability::AnyAction => true,
+                KeyAvailability::OnlyActions(actions) => with_dependent_actions(actions)
                     .any(|supplying_action| supplying_action[3..] == *action),
                 KeyAvailability::Absent | KeyAvailability::BucketTag => false,
             };
@@ -77,7 +77,7 @@ fn bucket_policy(effect: &str, action: &str, condition: &str) -> Policy {
 
 #[test]
 fn bucket_policy_rejects_unknown_or_inapplicable_keys() {
-    for (action, key, is_valid) in [
+    for (action, condition_key, is_valid) in [
         ("s3:GetObject", "AWS:SOURCEVPCE", true),
         ("s3:GetObject", "aws:PrincipalTag/team", true),
         ("s3:GetObject", "id.example:8443/realm/:sub", true),
@@ -94,12 +94,12 @@ fn bucket_policy_rejects_unknown_or_inapplicable_keys() {
         let policy = bucket_policy(
             "Deny",
             action,
-            &format!(r#"{{"StringEquals": {{"{key}": "a"}}}}"#),
+            &format!(r#"{{"StringEquals": {{"{condition_key}": "a"}}}}"#),
         );
         assert_eq!(
             policy.check_bucket_conditions().is_ok(),
             is_valid,
-            "{action} {key}"
+            "{action} {condition_key}"
         );
     }
 }
@@ -143,7 +143,7 @@ fn oidc_provider_name_may_have_trailing_slash() {
         );
         let may_assume = |subject| {
             let (principal, claims) = (
-                Principal::federated(provider, subject),
+                Principal::web_identity(provider, subject),
                 context(&[("id.example:sub", subject)]),
             );
             let scenario = Scenario {
@@ -160,12 +160,12 @@ fn oidc_provider_name_may_have_trailing_slash() {
                 .is_allowed
         };
         assert!(may_assume("alice") && !may_assume("mallory"), "{slash:?}");
-        let home_policy = format!(
+        let home_dir_policy = format!(
             r#"{{"Effect": "Allow", "Action": "*", "Resource": "arn:aws:s3:::data/${{id.example{slash}:sub}}"}}"#
         );
         let claims = context(&[("id.example:sub", "a")]);
         let scenario = Scenario {
-            identity: &home_policy,
+            identity: &home_dir_policy,
             ..Scenario::default()
         };
         assert!(

@@ -5,14 +5,14 @@ use crate::scenario::{Scenario, context, role_session_principal, user};
 /// A test case: the heading in AWS's documentation, the `Condition` element, the request's
 /// condition keys and values, and whether the condition is expected to hold. The headings are from
 /// <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_elements_condition_operators.html>.
-type Case = (
+type ConditionCase = (
     &'static str,
     &'static str,
     &'static [(&'static str, &'static str)],
     bool,
 );
 
-const OPERATOR_CASES: &[Case] = &[
+const OPERATOR_CASES: &[ConditionCase] = &[
     (
         "Conditions_String",
         r#"{"StringEquals": {"aws:PrincipalTag/job-category": "iamuser-admin"}}"#,
@@ -305,7 +305,7 @@ const OPERATOR_CASES: &[Case] = &[
 
 /// Cases from
 /// <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_multi-value-conditions.html>.
-const SET_OPERATOR_CASES: &[Case] = &[
+const SET_OPERATOR_CASES: &[ConditionCase] = &[
     (
         "every requested attribute is listed",
         r#"{"ForAllValues:StringLike": {"dynamodb:requestedAttributes": ["PostDateTime", "Message", "Tags"]}}"#,
@@ -372,7 +372,7 @@ const SET_OPERATOR_CASES: &[Case] = &[
     ),
 ];
 
-fn condition_holds(effect: &str, condition: &str, keys: &[(&str, &str)]) -> bool {
+fn condition_holds(effect: &str, condition: &str, context_entries: &[(&str, &str)]) -> bool {
     let statement = format!(
         r#"{{"Effect": "{effect}", "Action": "*", "Resource": "*", "Condition": {condition}}}"#
     );
@@ -390,7 +390,7 @@ fn condition_holds(effect: &str, condition: &str, keys: &[(&str, &str)]) -> bool
         &user("alice"),
         "s3:ListBucket",
         "arn:aws:s3:::data",
-        &context(keys),
+        &context(context_entries),
     );
     decision.is_allowed == (effect == "Allow")
 }
@@ -452,102 +452,102 @@ fn unparsable_values_fail_closed() {
 fn resources_match_as_documented() {
     // https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_elements_resource.html
     // https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_variables.html
-    let current_version = "2012-10-17";
+    let current_policy_version = "2012-10-17";
     let cases = [
         (
             "Resource",
-            current_version,
+            current_policy_version,
             "arn:aws:s3:::my_corporate_bucket/*",
             "arn:aws:s3:::my_corporate_bucket/a/b",
             true,
         ),
         (
             "Resource",
-            current_version,
+            current_policy_version,
             "arn:aws:s3:::my_corporate_bucket/*",
             "arn:aws:s3:::my_corporate_bucket",
             false,
         ),
         (
             "Resource: resources are case sensitive",
-            current_version,
+            current_policy_version,
             "arn:aws:s3:::b/A",
             "arn:aws:s3:::b/a",
             false,
         ),
         (
             "Resource: a wildcard cannot span segments",
-            current_version,
+            current_policy_version,
             "arn:aws:*:::b/x",
             "arn:aws:s3:::c/:::b/x",
             false,
         ),
         (
             "Resource: a wildcard cannot span segments",
-            current_version,
+            current_policy_version,
             "arn:aws:*:::b/x",
             "arn:aws:s3:::b/x",
             true,
         ),
         (
             "Resource: all of the last segment",
-            current_version,
+            current_policy_version,
             "arn:aws:s3:::b/*:z",
             "arn:aws:s3:::b/x:y:z",
             true,
         ),
         (
             "policy-vars-resourceelement",
-            current_version,
+            current_policy_version,
             "arn:aws:s3:::b/${aws:username}/*",
             "arn:aws:s3:::b/alice/x",
             true,
         ),
         (
             "policy-vars-resourceelement",
-            current_version,
+            current_policy_version,
             "arn:aws:s3:::b/${aws:username}/*",
             "arn:aws:s3:::b/bob/x",
             false,
         ),
         (
             "policy-vars-infotouse: names are case-insensitive",
-            current_version,
+            current_policy_version,
             "arn:aws:s3:::b/${AWS:UserName}",
             "arn:aws:s3:::b/alice",
             true,
         ),
         (
             "policy-vars-specialchars",
-            current_version,
+            current_policy_version,
             "arn:aws:s3:::b/${*}${?}${$}",
             "arn:aws:s3:::b/*?$",
             true,
         ),
         (
             "policy-vars-specialchars",
-            current_version,
+            current_policy_version,
             "arn:aws:s3:::b/${*}",
             "arn:aws:s3:::b/x",
             false,
         ),
         (
             "policy-vars-default-values",
-            current_version,
+            current_policy_version,
             "arn:aws:s3:::b/${aws:PrincipalTag/team, 'all'}",
             "arn:aws:s3:::b/all",
             true,
         ),
         (
             "a wildcard in a variable's value is a literal",
-            current_version,
+            current_policy_version,
             "arn:aws:s3:::b/${s3:prefix}",
             "arn:aws:s3:::b/x",
             false,
         ),
         (
             "a variable without a value",
-            current_version,
+            current_policy_version,
             "arn:aws:s3:::b/${aws:TokenIssueTime}*",
             "arn:aws:s3:::b/x",
             false,
@@ -600,7 +600,7 @@ fn resources_match_as_documented() {
 /// <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_variables.html#principaltable>.
 #[test]
 fn request_context_cannot_override_principal_condition_keys() {
-    let condition_holds = |principal: &tenfour_access::Principal, condition: &str| {
+    let string_equals_holds = |principal: &tenfour_access::Principal, condition: &str| {
         let statement = format!(
             r#"{{"Effect": "Allow", "Action": "*", "Resource": "*", "Condition": {{"StringEquals": {condition}}}}}"#
         );
@@ -617,24 +617,24 @@ fn request_context_cannot_override_principal_condition_keys() {
             .decide(principal, "s3:ListAllMyBuckets", "*", &spoofed_context)
             .is_allowed
     };
-    assert!(condition_holds(
+    assert!(string_equals_holds(
         &user("alice"),
         r#"{"aws:username": "alice", "aws:PrincipalType": "User", "aws:userid": "AIDAalice"}"#
     ));
-    assert!(!condition_holds(
+    assert!(!string_equals_holds(
         &user("alice"),
         r#"{"aws:username": "mallory"}"#
     ));
-    assert!(condition_holds(
+    assert!(string_equals_holds(
         &role_session_principal(),
         r#"{"aws:userid": "AROAreader:job", "aws:PrincipalType": "AssumedRole"}"#
     ));
     assert!(
-        !condition_holds(&role_session_principal(), r#"{"aws:username": "mallory"}"#),
+        !string_equals_holds(&role_session_principal(), r#"{"aws:username": "mallory"}"#),
         "a role session has no aws:username"
     );
     assert!(
-        condition_holds(
+        string_equals_holds(
             &role_session_principal(),
             r#"{"aws:PrincipalArn": "arn:aws:iam::000000000000:role/reader"}"#
         ),

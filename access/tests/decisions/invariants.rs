@@ -15,7 +15,7 @@ const USER_ARN: &str = "arn:aws:iam::000000000000:user/alice";
 const ROLE_ARN: &str = "arn:aws:iam::000000000000:role/reader";
 const FEDERATED_USER_ARN: &str = "arn:aws:sts::000000000000:federated-user/guest";
 const ROLE_SESSION_ARN: &str = "arn:aws:sts::000000000000:assumed-role/reader/job";
-const KMS_KEY_ID_HEADER: &str = "s3:x-amz-server-side-encryption-aws-kms-key-id";
+const KMS_KEY_ID_CONDITION_KEY: &str = "s3:x-amz-server-side-encryption-aws-kms-key-id";
 
 /// A set of policies and one request. The user and the role have the same policies.
 #[derive(Clone, Debug)]
@@ -29,7 +29,7 @@ struct Case {
     user_owns_bucket: bool,
     action: &'static str,
     resource: &'static str,
-    headers: Vec<(&'static str, &'static str)>,
+    header_condition_keys: Vec<(&'static str, &'static str)>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -38,7 +38,7 @@ enum Caller {
     User,
     UserSession,
     Federated,
-    FederatedByRoot,
+    FederatedUserIssuedByRoot,
     /// A role session without a session policy.
     Role,
     RoleWithSessionPolicy,
@@ -125,7 +125,7 @@ impl Case {
                 federated_subject("KEY"),
                 policy_text(&self.session_statements),
             ),
-            Caller::FederatedByRoot => (
+            Caller::FederatedUserIssuedByRoot => (
                 federated_subject("ROOT"),
                 policy_text(&self.session_statements),
             ),
@@ -162,7 +162,7 @@ impl Case {
         });
         let mut context = Context::default();
         context.add("aws:SourceIp", "203.0.113.7");
-        for (key, value) in &self.headers {
+        for (key, value) in &self.header_condition_keys {
             context.add(key, *value);
         }
         for (name, value) in directory
@@ -177,8 +177,8 @@ impl Case {
             boundary: identity.boundary.as_deref(),
             session: &identity.session_policies,
             resource: bucket_policy.as_ref(),
-            is_owner: self.user_owns_bucket && identity.owner.as_deref() == Some("KEY"),
-            acl_grant: None,
+            is_bucket_owner: self.user_owns_bucket && identity.owner.as_deref() == Some("KEY"),
+            acl_allow_reason: None,
             restrict_public_buckets: true,
         };
         let request = Request {
@@ -194,13 +194,13 @@ impl Case {
     /// `principals`.
     fn without_grants_to(&self, principals: &[&str]) -> Self {
         let mut case = self.clone();
-        let names_listed_principal = |statement: &Value| {
+        let is_for_listed_principal = |statement: &Value| {
             principals
                 .iter()
                 .any(|name| statement["Principal"]["AWS"] == *name)
         };
         case.bucket_statements.retain(|statement| {
-            statement["Effect"] == "Deny" || !names_listed_principal(statement)
+            statement["Effect"] == "Deny" || !is_for_listed_principal(statement)
         });
         case
     }
@@ -220,7 +220,7 @@ fn condition() -> impl Strategy<Value = Value> {
         ("aws:PrincipalTag/team", "red"),
         ("aws:SourceVpce", "vpce-1"),
         ("aws:Referer", "a"),
-        (KMS_KEY_ID_HEADER, "a"),
+        (KMS_KEY_ID_CONDITION_KEY, "a"),
     ];
     let operators = vec![
         "StringEquals",
@@ -290,22 +290,23 @@ prop_compose! {
         user_owns_bucket in prop::bool::weighted(0.2),
         action in select(vec!["s3:GetObject", "s3:PutObject"]),
         resource in select(vec!["arn:aws:s3:::data/alice/a", "arn:aws:s3:::data/b"]),
-        headers in prop::sample::subsequence(vec![("aws:Referer", "a"), (KMS_KEY_ID_HEADER, "a")], 0..=2),
+        headers in prop::sample::subsequence(vec![("aws:Referer", "a"), (KMS_KEY_ID_CONDITION_KEY, "a")], 0..=2),
     ) -> Case {
-        Case { identity_statements: identity, boundary_statements: boundary, session_statements: session, bucket_statements: bucket, binds_principal_ids, user_owns_bucket, action, resource, headers }
+        Case { identity_statements: identity, boundary_statements: boundary, session_statements: session, bucket_statements: bucket, binds_principal_ids, user_owns_bucket, action, resource, header_condition_keys: headers }
     }
 }
 
 fn caller() -> impl Strategy<Value = Caller> {
     use Caller::{
-        Anonymous, Federated, FederatedByRoot, Role, RoleWithSessionPolicy, User, UserSession,
+        Anonymous, Federated, FederatedUserIssuedByRoot, Role, RoleWithSessionPolicy, User,
+        UserSession,
     };
     select(vec![
         Anonymous,
         User,
         UserSession,
         Federated,
-        FederatedByRoot,
+        FederatedUserIssuedByRoot,
         Role,
         RoleWithSessionPolicy,
     ])
@@ -328,7 +329,7 @@ proptest! {
     fn grants_to_a_user_or_role_do_not_bypass_the_session_policy(case in case()) {
         let mut case = case.without_grants_to(&["*", FEDERATED_USER_ARN, ROLE_SESSION_ARN]);
         case.session_statements = vec![json!({"Effect": "Allow", "Action": "s3:*", "Resource": "arn:aws:s3:::data/shared/*"})];
-        for caller in [Caller::Federated, Caller::FederatedByRoot, Caller::RoleWithSessionPolicy] {
+        for caller in [Caller::Federated, Caller::FederatedUserIssuedByRoot, Caller::RoleWithSessionPolicy] {
             prop_assert!(!case.allows(caller), "{:?}", caller);
         }
     }
@@ -355,6 +356,6 @@ proptest! {
     #[test]
     fn deny_for_federated_user_applies_regardless_of_issuer(mut case in case()) {
         case.bucket_statements.push(json!({"Effect": "Deny", "Principal": {"AWS": FEDERATED_USER_ARN}, "Action": "s3:*", "Resource": "*"}));
-        prop_assert!(!case.allows(Caller::Federated) && !case.allows(Caller::FederatedByRoot));
+        prop_assert!(!case.allows(Caller::Federated) && !case.allows(Caller::FederatedUserIssuedByRoot));
     }
 }

@@ -15,8 +15,8 @@ fn bucket_statement(effect: &str, principal: &str) -> String {
     )
 }
 
-fn bucket_allow_statement(principal: &str) -> String {
-    bucket_statement("Allow", &format!(r#""Principal": {principal}"#))
+fn bucket_allow_statement(principal_value: &str) -> String {
+    bucket_statement("Allow", &format!(r#""Principal": {principal_value}"#))
 }
 
 /// See the section `policy-eval-denyallow` of
@@ -35,7 +35,7 @@ fn explicit_deny_always_wins() {
     let allowing_scenario = Scenario {
         identity: ALLOW_GET,
         resource_policy: &public_allow,
-        is_owner: true,
+        is_bucket_owner: true,
         has_acl_grant: true,
         ..no_policies
     };
@@ -154,14 +154,14 @@ fn boundaries_and_session_policies_restrict_access() {
         ),
         (
             Scenario {
-                is_owner: true,
+                is_bucket_owner: true,
                 ..no_policies
             },
             true,
         ),
         (
             Scenario {
-                is_owner: true,
+                is_bucket_owner: true,
                 session: &[ALLOW_PUT],
                 ..no_policies
             },
@@ -169,7 +169,7 @@ fn boundaries_and_session_policies_restrict_access() {
         ),
         (
             Scenario {
-                is_owner: true,
+                is_bucket_owner: true,
                 boundary: ALLOW_PUT,
                 ..no_policies
             },
@@ -280,7 +280,7 @@ fn bucket_policy_applies_to_named_principals() {
             [&alice, &bob, &role_session, &anonymous].map(|requester| scenario.can_get(requester));
         assert_eq!(actual_allowed, expected_allowed, "{principal}");
     }
-    let is_limited_by_boundary_and_by_session = |principal: &str, requester: &Principal| {
+    let boundary_and_session_limits = |principal: &str, requester: &Principal| {
         let policy = bucket_allow_statement(principal);
         let allowed_with_boundary = Scenario {
             resource_policy: &policy,
@@ -296,21 +296,22 @@ fn bucket_policy_applies_to_named_principals() {
         .can_get(requester);
         (!allowed_with_boundary, !allowed_with_session_policy)
     };
-    let role_principal = format!(r#"{{"AWS": "arn:aws:iam::{account}:role/reader"}}"#);
+    let role_principal_json = format!(r#"{{"AWS": "arn:aws:iam::{account}:role/reader"}}"#);
     assert_eq!(
-        is_limited_by_boundary_and_by_session(&role_principal, &role_session),
+        boundary_and_session_limits(&role_principal_json, &role_session),
         (true, true),
         "a grant to a role must be limited by both the boundary and the session policy"
     );
-    let named_principal = format!(r#"{{"AWS": "arn:aws:sts::{account}:assumed-role/reader/job"}}"#);
+    let session_principal_json =
+        format!(r#"{{"AWS": "arn:aws:sts::{account}:assumed-role/reader/job"}}"#);
     assert_eq!(
-        is_limited_by_boundary_and_by_session(&named_principal, &role_session),
+        boundary_and_session_limits(&session_principal_json, &role_session),
         (false, false),
         "a grant to a role session must be limited by neither the boundary nor the session policy"
     );
-    let named_principal = format!(r#"{{"AWS": "arn:aws:iam::{account}:user/alice"}}"#);
+    let session_principal_json = format!(r#"{{"AWS": "arn:aws:iam::{account}:user/alice"}}"#);
     assert_eq!(
-        is_limited_by_boundary_and_by_session(&named_principal, &alice),
+        boundary_and_session_limits(&session_principal_json, &alice),
         (false, true),
         "a grant to a user must be limited by the session policy but not by the boundary"
     );
@@ -382,9 +383,9 @@ fn tagging_a_federated_user_needs_no_trust_policy() {
             .is_allowed
     };
     let allow_tag_session = r#"{"Effect": "Allow", "Action": "sts:TagSession", "Resource": "*"}"#;
-    let guest_arn = "arn:aws:sts::000000000000:federated-user/guest";
-    assert!(is_allowed(allow_tag_session, guest_arn));
-    assert!(!is_allowed("", guest_arn));
+    let federated_user_arn = "arn:aws:sts::000000000000:federated-user/guest";
+    assert!(is_allowed(allow_tag_session, federated_user_arn));
+    assert!(!is_allowed("", federated_user_arn));
     assert!(!is_allowed(
         allow_tag_session,
         "arn:aws:iam::000000000000:role/reader"
@@ -394,7 +395,7 @@ fn tagging_a_federated_user_needs_no_trust_policy() {
 /// From AWS's documentation: "IAM role trust policies … must explicitly allow access for
 /// principals."
 #[test]
-fn only_trust_policy_allows_assuming_a_role() {
+fn assuming_a_role_requires_an_allow_in_its_trust_policy() {
     let allow_assume_role = r#"{"Effect": "Allow", "Action": "sts:AssumeRole", "Resource": "*"}"#;
     let trust_statement = |principal: &str| {
         format!(r#"{{"Effect": "Allow", "Principal": {principal}, "Action": "sts:AssumeRole"}}"#)
@@ -404,7 +405,7 @@ fn only_trust_policy_allows_assuming_a_role() {
             let scenario = Scenario {
                 identity: identity_statements,
                 resource_policy: trust_statement_text,
-                is_owner: true,
+                is_bucket_owner: true,
                 has_acl_grant: true,
                 ..Scenario::default()
             };
@@ -438,11 +439,11 @@ fn only_trust_policy_allows_assuming_a_role() {
         "naming the account must delegate to identity policies"
     );
     let provider = "arn:aws:iam::000000000000:oidc-provider/id.example.com/realm";
-    let web_identity = Principal::federated(provider, "system:serviceaccount:jobs:train");
-    for named_principal in [provider, "id.example.com/realm"] {
+    let web_identity = Principal::web_identity(provider, "system:serviceaccount:jobs:train");
+    for provider_name_or_arn in [provider, "id.example.com/realm"] {
         assert!(is_allowed(
             "",
-            &trust_statement(&format!(r#"{{"Federated": "{named_principal}"}}"#)),
+            &trust_statement(&format!(r#"{{"Federated": "{provider_name_or_arn}"}}"#)),
             &web_identity
         ));
     }
@@ -539,7 +540,7 @@ fn public_status_matches_s3() {
 /// From AWS's page on Block Public Access: with `RestrictPublicBuckets`, the account's own users
 /// keep the access that a public policy grants, and a non-public policy stays in effect.
 #[test]
-fn restricted_bucket_denies_anonymous_access() {
+fn restrict_public_buckets_denies_anonymous_access_under_a_public_policy() {
     let public_statement = bucket_allow_statement(r#""*""#);
     let restricted_scenario = Scenario {
         resource_policy: &public_statement,

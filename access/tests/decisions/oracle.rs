@@ -44,16 +44,16 @@ struct TestRequest {
     principal: Principal,
     action: &'static str,
     resource: &'static str,
-    keys: Vec<(&'static str, &'static str)>,
+    context_entries: Vec<(&'static str, &'static str)>,
 }
 
 impl TestRequest {
     fn context(&self) -> Context {
-        context(&self.keys)
+        context(&self.context_entries)
     }
 
-    fn values(&self, key: &str) -> Vec<&'static str> {
-        self.keys
+    fn condition_values(&self, key: &str) -> Vec<&'static str> {
+        self.context_entries
             .iter()
             .filter(|(name, _)| *name == key)
             .map(|(_, value)| *value)
@@ -70,7 +70,7 @@ impl TestRequest {
     }
 
     fn condition_holds(&self, operator: &str, key: &str, policy_values: &[&str]) -> bool {
-        let values = self.values(key);
+        let values = self.condition_values(key);
         let value_satisfies = |value: &str| match operator
             .trim_start_matches("ForAllValues:")
             .trim_start_matches("ForAnyValue:")
@@ -134,7 +134,7 @@ impl TestRequest {
 
     /// Returns how strongly `principals` matches the requester: 0 for no match, 1 by account, 2 by
     /// role, 3 by the requester's own ARN or `*`.
-    fn match_strength(&self, principals: &Value) -> u8 {
+    fn principal_match_strength(&self, principals: &Value) -> u8 {
         let principal = &self.principal;
         let strength = |name: &str| match name {
             "*" => 3,
@@ -161,22 +161,22 @@ impl TestRequest {
             statement["Effect"] == "Deny"
                 && self.matches_statement(statement)
                 && (statement["Principal"].is_null()
-                    || self.match_strength(&statement["Principal"]) > 0)
+                    || self.principal_match_strength(&statement["Principal"]) > 0)
         })
     }
 }
 
 /// The policies that apply to one request.
 #[derive(Clone, Debug)]
-struct Policies {
+struct ReferencePolicies {
     identity: Vec<Value>,
     boundary: Vec<Value>,
     session: Vec<Value>,
     bucket: Vec<Value>,
-    is_owner: bool,
+    is_bucket_owner: bool,
 }
 
-impl Policies {
+impl ReferencePolicies {
     fn is_allowed(&self, request: &TestRequest) -> bool {
         let kind = request.principal.kind;
         if kind == PrincipalKind::Root && self.session.is_empty() {
@@ -203,7 +203,7 @@ impl Policies {
             .bucket
             .iter()
             .filter(is_matching_allow)
-            .map(|statement| request.match_strength(&statement["Principal"]))
+            .map(|statement| request.principal_match_strength(&statement["Principal"]))
             .max();
         let bypasses_boundary_and_session =
             self.session.is_empty() || kind == PrincipalKind::AssumedRole;
@@ -212,7 +212,7 @@ impl Policies {
             2 | 3 => boundary_and_session_allow,
             _ => {
                 boundary_and_session_allow
-                    && (self.is_owner || request.is_allowed_by(&self.identity))
+                    && (self.is_bucket_owner || request.is_allowed_by(&self.identity))
             }
         }
     }
@@ -276,14 +276,14 @@ fn statement(has_principal: bool) -> impl Strategy<Value = Value> {
         "arn:aws:iam::000000000000:role/reader",
         "arn:aws:sts::000000000000:assumed-role/reader/job",
     ]);
-    let flags = (
+    let negation_and_deny_flags = (
         prop::bool::weighted(0.2),
         prop::bool::weighted(0.2),
         prop::bool::weighted(0.3),
     );
-    (flags, actions, resources, principals, condition()).prop_map(
+    (negation_and_deny_flags, actions, resources, principals, condition()).prop_map(
         move |(
-            (is_not_action, is_not_resource, is_deny),
+            (uses_not_action, uses_not_resource, is_deny),
             actions,
             resources,
             principal,
@@ -291,8 +291,8 @@ fn statement(has_principal: bool) -> impl Strategy<Value = Value> {
         )| {
             let mut statement =
                 json!({ "Effect": if is_deny { "Deny" } else { "Allow" }, "Condition": condition });
-            statement[if is_not_action { "NotAction" } else { "Action" }] = actions;
-            statement[if is_not_resource {
+            statement[if uses_not_action { "NotAction" } else { "Action" }] = actions;
+            statement[if uses_not_resource {
                 "NotResource"
             } else {
                 "Resource"
@@ -309,7 +309,7 @@ fn statements(has_principal: bool) -> impl Strategy<Value = Vec<Value>> {
     prop::collection::vec(statement(has_principal), 0..4)
 }
 
-fn policies() -> impl Strategy<Value = Policies> {
+fn policies() -> impl Strategy<Value = ReferencePolicies> {
     let strategies = (
         statements(false),
         statements(false),
@@ -317,13 +317,15 @@ fn policies() -> impl Strategy<Value = Policies> {
         statements(true),
         any::<bool>(),
     );
-    strategies.prop_map(|(identity, boundary, session, bucket, is_owner)| Policies {
-        identity,
-        boundary,
-        session,
-        bucket,
-        is_owner,
-    })
+    strategies.prop_map(
+        |(identity, boundary, session, bucket, is_owner)| ReferencePolicies {
+            identity,
+            boundary,
+            session,
+            bucket,
+            is_bucket_owner: is_owner,
+        },
+    )
 }
 
 fn request() -> impl Strategy<Value = TestRequest> {
@@ -368,7 +370,7 @@ fn request() -> impl Strategy<Value = TestRequest> {
                 principal,
                 action,
                 resource,
-                keys,
+                context_entries: keys,
             }
         })
 }
@@ -389,7 +391,7 @@ proptest! {
         let texts = [&policies.identity, &policies.boundary, &policies.session, &policies.bucket].map(|policy| join_statements(policy));
         let [identity, boundary, session, bucket] = &texts;
         let session: &[&str] = if session.is_empty() { &[] } else { &[session] };
-        let scenario = Scenario { identity, boundary, session, resource_policy: bucket, is_owner: policies.is_owner, ..Scenario::default() };
+        let scenario = Scenario { identity, boundary, session, resource_policy: bucket, is_bucket_owner: policies.is_bucket_owner, ..Scenario::default() };
         let decision = scenario.decide(&test_request.principal, test_request.action, test_request.resource, &test_request.context());
         prop_assert_eq!(decision.is_allowed, policies.is_allowed(&test_request), "{}", decision);
     }

@@ -12,7 +12,7 @@ const IAM_ARN_PREFIX: &str = "arn:aws:iam::000000000000";
 
 /// Builds a directory with one user, who has the given name, path and unique id, and the role
 /// `Reader`. The role's unique id is derived from `id` too.
-fn directory(name: &str, path: &str, id: &str) -> Directory {
+fn directory_with_user(name: &str, path: &str, id: &str) -> Directory {
     let entity = |name: &str, path: &str, id: &str| {
         format!(r#"{{"entity": {{"name": "{name}", "path": "{path}", "id": "{id}"}}}}"#)
     };
@@ -46,7 +46,7 @@ fn is_denied(policy: &Policy, directory: &Directory, holder: PolicyHolder<'_>) -
     };
     let applicable_policies = ApplicablePolicies {
         resource: Some(&named_policy),
-        is_owner: true,
+        is_bucket_owner: true,
         ..ApplicablePolicies::default()
     };
     let principal = &directory.identity(holder).unwrap().principal;
@@ -61,7 +61,7 @@ fn is_denied(policy: &Policy, directory: &Directory, holder: PolicyHolder<'_>) -
 
 #[test]
 fn principal_arn_must_match_exactly() {
-    let directory = directory("Alice", "/staff/", "1");
+    let directory = directory_with_user("Alice", "/staff/", "1");
     let is_valid = |text: &str| {
         directory
             .bind_bucket_policy(&Policy::parse_resource(text).unwrap())
@@ -88,9 +88,9 @@ fn principal_arn_must_match_exactly() {
 #[test]
 fn bound_policy_follows_rename_but_not_name_reuse() {
     let (original_directory, renamed_directory, recreated_directory) = (
-        directory("Alice", "/", "1"),
-        directory("Carol", "/hr/", "1"),
-        directory("Alice", "/", "2"),
+        directory_with_user("Alice", "/", "1"),
+        directory_with_user("Carol", "/hr/", "1"),
+        directory_with_user("Alice", "/", "2"),
     );
     let text = deny_policy_for_arn(&format!("{IAM_ARN_PREFIX}:user/Alice"));
     let policy = Policy::parse_resource(&text).unwrap();
@@ -151,7 +151,7 @@ fn bound_policy_follows_rename_but_not_name_reuse() {
 
 #[test]
 fn ineffective_statements_are_reported() {
-    let directory = directory("Alice", "/staff/", "1");
+    let directory = directory_with_user("Alice", "/staff/", "1");
     for (principal, expected_finding_count) in [
         (
             r#"{"AWS": "arn:aws:iam::000000000000:user/staff/Alice"}"#,

@@ -41,9 +41,9 @@ pub fn root() -> Principal {
     }
 }
 
-pub fn context(keys: &[(&str, &str)]) -> Context {
+pub fn context(entries: &[(&str, &str)]) -> Context {
     let mut context = Context::default();
-    for (key, value) in keys {
+    for (key, value) in entries {
         context.add(key, *value);
     }
     context
@@ -58,7 +58,7 @@ pub struct Scenario<'a> {
     pub session: &'a [&'a str],
     /// The bucket policy, or a role's trust policy.
     pub resource_policy: &'a str,
-    pub is_owner: bool,
+    pub is_bucket_owner: bool,
     pub has_acl_grant: bool,
     pub restrict_public_buckets: bool,
 }
@@ -109,8 +109,8 @@ impl Scenario<'_> {
             boundary: boundary.as_deref(),
             session: &session,
             resource: resource_policy.as_deref(),
-            is_owner: self.is_owner,
-            acl_grant: self.has_acl_grant.then_some("the ACL"),
+            is_bucket_owner: self.is_bucket_owner,
+            acl_allow_reason: self.has_acl_grant.then_some("the ACL"),
             restrict_public_buckets: self.restrict_public_buckets,
         };
         decide(

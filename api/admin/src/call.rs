@@ -46,7 +46,7 @@ pub struct Call {
     /// Properties of the request's connection, such as its source address and whether it uses TLS.
     pub request_context: RequestContext,
     /// The global condition keys of this call, such as `aws:SourceIp`, for policy evaluation.
-    pub context: Context,
+    pub condition_keys: Context,
 }
 
 impl Call {
@@ -82,11 +82,12 @@ impl FromIterator<(String, String)> for Parameters {
 impl Parameters {
     /// Returns a parameter's value, treating an empty value as absent.
     pub fn get(&self, name: &str) -> Option<&str> {
-        self.get_raw(name).filter(|value| !value.is_empty())
+        self.get_allowing_empty(name)
+            .filter(|value| !value.is_empty())
     }
 
     /// Returns a parameter's value, even if it is empty.
-    pub fn get_raw(&self, name: &str) -> Option<&str> {
+    pub fn get_allowing_empty(&self, name: &str) -> Option<&str> {
         self.0.get(name).map(String::as_str)
     }
 
@@ -115,8 +116,8 @@ impl Parameters {
         fields: [&str; N],
     ) -> Vec<[Option<&str>; N]> {
         let member = |index: usize| {
-            let values =
-                fields.map(|field| self.get_raw(&format!("{name}.member.{index}.{field}")));
+            let values = fields
+                .map(|field| self.get_allowing_empty(&format!("{name}.member.{index}.{field}")));
             values.iter().any(Option::is_some).then_some(values)
         };
         (1..).map_while(member).collect()
@@ -172,8 +173,8 @@ mod tests {
         assert_eq!(
             (
                 parameters.get("E"),
-                parameters.get_raw("E"),
-                parameters.get_raw("F")
+                parameters.get_allowing_empty("E"),
+                parameters.get_allowing_empty("F")
             ),
             (None, Some(""), None)
         );

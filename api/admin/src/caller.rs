@@ -16,7 +16,7 @@ pub const TRANSITIVE_TAG_KEYS: &str = "sts:TransitiveTagKeys";
 /// Returns the call's global condition keys, plus the principal's tags. If the call was signed with
 /// temporary credentials, also includes their session's condition keys.
 pub fn condition_keys(call: &Call, directory: &Directory, principal: &Principal) -> Context {
-    let mut context = call.context.clone();
+    let mut context = call.condition_keys.clone();
     let session_keys = call.session.iter().flat_map(|session| &session.context);
     for (key, value) in session_keys.filter(|(key, _)| key != TRANSITIVE_TAG_KEYS) {
         context.add(key, value.clone());
@@ -42,7 +42,7 @@ pub fn add_resource_tags(context: &mut Context, tags: &BTreeMap<String, String>)
 
 /// Evaluates only the caller's identity policies, permissions boundary and session policies, and no
 /// resource policy. Root is allowed implicitly; other principals need an explicit allow.
-pub fn evaluate_identity(
+pub fn evaluate_identity_policies(
     identity: &Identity,
     action: &str,
     resource: &str,
@@ -82,7 +82,7 @@ pub fn authorize(
     context: &Context,
 ) -> Result<(), ApiError> {
     let principal_arn = &identity.principal.arn;
-    let decision = evaluate_identity(identity, action, resource, context);
+    let decision = evaluate_identity_policies(identity, action, resource, context);
     let denial_error = (!decision.is_allowed).then(|| {
         let message = format!(
             "User: {principal_arn} is not authorized to perform: {action} on resource: {resource}: {}",

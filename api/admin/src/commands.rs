@@ -14,7 +14,7 @@ pub const PATH_PREFIX: &str = "/-/admin/v1/commands/";
 /// A client lists this media type in its `Accept` header to receive all of a command's events
 /// instead of only the result. Each event is one line of JSON. Empty lines keep the connection
 /// alive.
-pub const EVENT_STREAM: &str = "application/x-ndjson";
+pub const EVENT_STREAM_MEDIA_TYPE: &str = "application/x-ndjson";
 
 /// The commands that a gateway can run.
 pub trait Commands: Send + Sync + std::fmt::Debug {
@@ -51,16 +51,16 @@ pub struct PreparedCommand {
     pub additional_actions: &'static [&'static str],
     /// The arguments without secrets, for the audit log.
     pub audited_arguments: Map<String, Value>,
-    pub start: Box<dyn FnOnce(Caller, EventSink) -> CommandFuture + Send>,
+    pub start: Box<dyn FnOnce(CallerPermissions, EventSink) -> CommandFuture + Send>,
 }
 
 /// The caller's permissions that a command may need to check, in addition to
 /// `PreparedCommand::action`.
 #[derive(Clone, Copy, Debug)]
-pub struct Caller {
+pub struct CallerPermissions {
     pub is_root: bool,
     /// Whether the caller may see other users' requests (`tenfour:GetAuditLog`).
-    pub may_see_requests: bool,
+    pub may_read_audit_log: bool,
 }
 
 /// What a running command reports.

@@ -16,7 +16,7 @@ use tenfour_s3::body::progress::BodyProgress;
 use tenfour_s3::errors::Rejection;
 
 /// Maximum size of a request body.
-const FORM_BYTES_MAX: u64 = 1 << 20;
+const BODY_BYTES_MAX: u64 = 1 << 20;
 /// Maximum number of parameters in a call.
 const PARAMETERS_MAX: usize = 10_000;
 
@@ -74,8 +74,8 @@ async fn read_limited_body(
         .headers
         .get(header::CONTENT_LENGTH)
         .and_then(|value| value.to_str().ok()?.parse().ok());
-    if content_length.is_some_and(|body_len: u64| body_len > FORM_BYTES_MAX) {
-        let message = format!("The request body must not exceed {FORM_BYTES_MAX} bytes.");
+    if content_length.is_some_and(|body_len: u64| body_len > BODY_BYTES_MAX) {
+        let message = format!("The request body must not exceed {BODY_BYTES_MAX} bytes.");
         return Err(ApiError::new("RequestEntityTooLarge", 413, message));
     }
     if body.is_end_stream() {
@@ -118,7 +118,7 @@ async fn receive_body(
     memory_budget: &MemoryBudget,
 ) -> Result<(Bytes, Option<Arc<BodyState>>), ApiError> {
     let limits = BodyLimits {
-        max_bytes: FORM_BYTES_MAX,
+        max_bytes: BODY_BYTES_MAX,
         max_xml_tags: usize::MAX,
         budget: memory_budget.clone(),
     };

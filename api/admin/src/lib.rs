@@ -22,7 +22,7 @@ pub use admin::{Deployment, History};
 pub use routes::AdminConfig;
 pub use sts::oidc::{IdentityProviderConfig, IssuerError};
 
-use admin::Admin;
+use admin::AdminState;
 use call::Call;
 use hyper::body::Incoming;
 use hyper::http::request::Parts;
@@ -49,24 +49,24 @@ use tokio::sync::Mutex;
 const MEMORY_BUDGET_BYTES: u64 = 16 << 20;
 
 /// Handles IAM, STS and admin API calls.
-struct Api {
+struct ApiHandler {
     backend: Arc<dyn Backend>,
     secret_keys: SecretKeyProvider,
     key_usage: KeyUsageRecorder,
     memory_budget: MemoryBudget,
-    issuers: Issuers,
+    oidc_issuers: Issuers,
     /// Held during each change to users, groups, roles and policies, so that changes run one at a
     /// time.
     change_lock: Mutex<()>,
-    admin: Admin,
+    admin: AdminState,
 }
 
-impl Api {
+impl ApiHandler {
     pub fn new(
         key_usage: KeyUsageRecorder,
         config: &HttpConfig,
         issuers: Issuers,
-        admin: &AdminConfig,
+        admin_config: &AdminConfig,
     ) -> Self {
         let backend = key_usage.backend().clone();
         let secret_keys = SecretKeyProvider::new(backend.clone());
@@ -76,13 +76,13 @@ impl Api {
             secret_keys,
             key_usage,
             memory_budget,
-            issuers,
+            oidc_issuers: issuers,
             change_lock: Mutex::new(()),
-            admin: Admin::new(
+            admin: AdminState::new(
                 &config.audit,
-                admin.history.clone(),
-                admin.deployment.clone(),
-                admin.commands.clone(),
+                admin_config.history.clone(),
+                admin_config.deployment.clone(),
+                admin_config.commands.clone(),
             ),
         }
     }
@@ -98,7 +98,7 @@ impl Api {
     /// name. A virtual-hosted request is never an admin API call, because its path is an object
     /// key.
     pub fn is_api_call(parts: &Parts, rules: &RequestRules) -> bool {
-        if parts.uri.path().starts_with(admin::PREFIX) {
+        if parts.uri.path().starts_with(admin::ADMIN_PATH_PREFIX) {
             return !host::is_virtual_hosted(&parts.headers, rules);
         }
         let content_type = parts
@@ -138,7 +138,7 @@ impl Api {
             .get()
             .cloned()
             .unwrap_or_else(|| RequestContext::new(None, ""));
-        if parts.uri.path().starts_with(admin::PREFIX) {
+        if parts.uri.path().starts_with(admin::ADMIN_PATH_PREFIX) {
             return Ok(admin::handle(self, &mut parts, body, request_context).await);
         }
         let request_id = request_context.id.clone();
@@ -199,7 +199,7 @@ impl Api {
             identity,
             session,
             request_context,
-            context: condition_keys,
+            condition_keys,
         })
     }
 

@@ -32,7 +32,7 @@ impl Xml {
     }
 
     /// Appends an element with text content, unless `text` is `None`.
-    pub fn optional_text(self, name: &str, text: Option<impl AsRef<str>>) -> Self {
+    pub fn optional_text_element(self, name: &str, text: Option<impl AsRef<str>>) -> Self {
         match text {
             Some(text) => self.text(name, text),
             None => self,
@@ -52,7 +52,7 @@ impl Xml {
     }
 
     /// Appends a list element with one `member` child per item.
-    pub fn members(self, name: &str, members: impl IntoIterator<Item = Self>) -> Self {
+    pub fn member_list(self, name: &str, members: impl IntoIterator<Item = Self>) -> Self {
         let list = members.into_iter().fold(Self::default(), |list, member| {
             list.element("member", member)
         });
@@ -60,12 +60,12 @@ impl Xml {
     }
 
     /// Appends a list element with one text `member` per item.
-    pub fn text_members(
+    pub fn text_member_list(
         self,
         name: &str,
         texts: impl IntoIterator<Item = impl AsRef<str>>,
     ) -> Self {
-        self.members(
+        self.member_list(
             name,
             texts.into_iter().map(|text| Self::text_node(text.as_ref())),
         )
@@ -179,7 +179,9 @@ fn xml_response(
         service.namespace(),
         content.0
     );
-    let mut response = HttpResponse::new(Body::from(xml::escape_references(Bytes::from(document))));
+    let mut response = HttpResponse::new(Body::from(xml::escape_unsafe_characters(Bytes::from(
+        document,
+    ))));
     *response.status_mut() = status;
     response
         .headers_mut()
@@ -198,8 +200,8 @@ mod tests {
     fn text_is_escaped() {
         let user = Xml::default().text("UserName", "a<b>&\"'\r");
         let listing = Xml::default()
-            .members("Users", [user])
-            .text_members("Names", ["</member>"]);
+            .member_list("Users", [user])
+            .text_member_list("Names", ["</member>"]);
         let response = success_response(Service::Iam, "ListUsers", &listing, "ID");
         let text = String::from_utf8(response.body().bytes().unwrap().to_vec()).unwrap();
         assert_eq!(

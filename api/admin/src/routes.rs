@@ -3,7 +3,7 @@
 use crate::commands::Commands;
 use crate::console::{self, Console, ConsoleConfig};
 use crate::sts::oidc::{IdentityProviderConfig, Issuers};
-use crate::{Api, Deployment, History};
+use crate::{ApiHandler, Deployment, History};
 use hyper::HeaderMap;
 use hyper::body::Incoming;
 use hyper::http::request::Parts;
@@ -45,7 +45,7 @@ impl AdminConfig {
 
 impl RouteProvider for AdminConfig {
     fn api_routes(&self, key_usage: KeyUsageRecorder, http: &HttpConfig) -> Box<dyn ApiRoutes> {
-        Box::new(Api::new(key_usage, http, self.issuers(), self))
+        Box::new(ApiHandler::new(key_usage, http, self.issuers(), self))
     }
 
     fn console_routes(&self, http: &HttpConfig) -> Option<Box<dyn ConsoleRoutes>> {
@@ -58,7 +58,7 @@ impl RouteProvider for AdminConfig {
 }
 
 #[async_trait::async_trait]
-impl ApiRoutes for Api {
+impl ApiRoutes for ApiHandler {
     fn matches(&self, parts: &Parts, rules: &RequestRules) -> bool {
         Self::is_api_call(parts, rules)
     }

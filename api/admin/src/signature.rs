@@ -24,7 +24,7 @@ const TIMESTAMP_FORMAT: &[BorrowedFormatItem<'_>] =
 const SIGNED_HEADERS_MAX: usize = 200;
 
 /// The credentials that signed a request.
-pub struct Signer {
+pub struct SigningCredentials {
     pub access_key: String,
     pub secret_key: String,
 }
@@ -48,7 +48,7 @@ pub async fn verify_signature(
     body: &[u8],
     service: &str,
     secret_keys: &impl S3Auth,
-) -> Result<Option<Signer>, ApiError> {
+) -> Result<Option<SigningCredentials>, ApiError> {
     let query = Query::parse(parts.uri.query()).ok_or_else(|| {
         ApiError::new(
             "MalformedQueryString",
@@ -60,7 +60,7 @@ pub async fn verify_signature(
         return Ok(None);
     };
     check_scope(&params, service)?;
-    check_time(&params, OffsetDateTime::now_utc())?;
+    check_signature_age(&params, OffsetDateTime::now_utc())?;
     let secret_key = secret_keys
         .get_secret_key(&params.access_key)
         .await
@@ -79,7 +79,7 @@ pub async fn verify_signature(
              details.";
         return Err(ApiError::new("SignatureDoesNotMatch", 403, message));
     }
-    Ok(Some(Signer {
+    Ok(Some(SigningCredentials {
         access_key: params.access_key,
         secret_key: secret_key.expose().to_owned(),
     }))
@@ -272,7 +272,7 @@ fn check_scope(params: &SignatureParams, service: &str) -> Result<(), ApiError> 
     Ok(())
 }
 
-fn check_time(params: &SignatureParams, now: OffsetDateTime) -> Result<(), ApiError> {
+fn check_signature_age(params: &SignatureParams, now: OffsetDateTime) -> Result<(), ApiError> {
     let signed_at = PrimitiveDateTime::parse(&params.timestamp, TIMESTAMP_FORMAT)
         .map(PrimitiveDateTime::assume_utc);
     let signed_at = signed_at.map_err(|_| {
@@ -309,12 +309,12 @@ fn string_to_sign(
             .iter()
             .any(|signed_header| signed_header == name)
     };
-    let requires_signature =
+    let must_be_signed =
         |name: &str| name == "host" || name.starts_with("x-amz-") && name != "x-amz-content-sha256";
     if let Some(name) = parts
         .headers
         .keys()
-        .find(|name| requires_signature(name.as_str()) && !is_signed(name.as_str()))
+        .find(|name| must_be_signed(name.as_str()) && !is_signed(name.as_str()))
     {
         let message = format!("'{name}' must be a 'SignedHeader' in the AWS Authorization.");
         return Err(ApiError::new("SignatureDoesNotMatch", 403, message));
@@ -396,7 +396,7 @@ mod tests {
         request.body(()).unwrap().into_parts().0
     }
 
-    fn verify_request(parts: &Parts, body: &[u8]) -> Result<bool, ApiError> {
+    fn is_signature_valid(parts: &Parts, body: &[u8]) -> Result<bool, ApiError> {
         let query = Query::parse(parts.uri.query()).unwrap();
         let params =
             parse_signature(&parts.headers, &query)?.expect("the request should be signed");
@@ -410,18 +410,18 @@ mod tests {
     #[test]
     fn aws_documentation_example_verifies() {
         let parts = example_request("content-type;host;x-amz-date");
-        assert_eq!(verify_request(&parts, b""), Ok(true));
-        assert_eq!(verify_request(&parts, b"more"), Ok(false));
+        assert_eq!(is_signature_valid(&parts, b""), Ok(true));
+        assert_eq!(is_signature_valid(&parts, b"more"), Ok(false));
         let mut tampered_request = example_request("content-type;host;x-amz-date");
         tampered_request.uri = "/?Action=ListRoles&Version=2010-05-08".parse().unwrap();
-        assert_eq!(verify_request(&tampered_request, b""), Ok(false));
+        assert_eq!(is_signature_valid(&tampered_request, b""), Ok(false));
     }
 
     #[test]
     fn host_and_amz_headers_must_be_signed() {
         for signed_headers in ["content-type;x-amz-date", "content-type;host"] {
             assert_eq!(
-                verify_request(&example_request(signed_headers), b"")
+                is_signature_valid(&example_request(signed_headers), b"")
                     .unwrap_err()
                     .code(),
                 "SignatureDoesNotMatch"
@@ -432,7 +432,9 @@ mod tests {
             .headers
             .insert("x-amz-security-token", "t".parse().unwrap());
         assert_eq!(
-            verify_request(&request_with_token, b"").unwrap_err().code(),
+            is_signature_valid(&request_with_token, b"")
+                .unwrap_err()
+                .code(),
             "SignatureDoesNotMatch"
         );
     }
@@ -445,7 +447,7 @@ mod tests {
         assert!(check_scope(&params, "iam").is_ok() && check_scope(&params, "sts").is_err());
         let signed_at = OffsetDateTime::from_unix_timestamp(1_440_938_160).unwrap();
         let is_valid_after = |params: &SignatureParams, minutes| {
-            check_time(params, signed_at + Duration::minutes(minutes)).is_ok()
+            check_signature_age(params, signed_at + Duration::minutes(minutes)).is_ok()
         };
         assert_eq!(
             [-16, -14, 0, 14, 16].map(|minutes| is_valid_after(&params, minutes)),

@@ -3,7 +3,7 @@
 use crate::buckets::bucket_owner;
 use crate::rejection::Rejection;
 use crate::requester::{
-    AccessRequest, PUBLIC_ACCESS_DOCUMENT, PublicAccessBlock, Requester, directory,
+    AccessRequest, PUBLIC_ACCESS_DOCUMENT, PublicAccessBlock, Requester, iam_directory,
 };
 use crate::stored_acls::{ACL_DOCUMENT, OWNERSHIP_DOCUMENT, are_enabled, object_acl, ownership};
 use crate::transfer::Authorize as _;
@@ -36,11 +36,11 @@ pub fn acl_controls(settings: &BucketSettings) -> AclControls {
 /// grants to the access keys of IAM users, because IAM users get access only through policies.
 fn check_grantees(requested_acl: &RequestedAcl, config: &Config) -> Result<(), AclError> {
     let is_valid_grantee = |grantee_id: &str| {
-        let identity = directory(config).identity_for_key(grantee_id);
+        let identity = iam_directory(config).identity_for_key(grantee_id);
         config.users.contains_key(grantee_id)
             && identity.is_none_or(|identity| identity.owner.as_deref() == Some(grantee_id))
     };
-    if requested_acl.users().all(is_valid_grantee) {
+    if requested_acl.grantee_user_ids().all(is_valid_grantee) {
         Ok(())
     } else {
         Err(AclError::NoSuchUser)
@@ -66,7 +66,7 @@ pub async fn apply_new_object_acl(
         return Ok(());
     }
     let config = backend.refresh_config().await?;
-    let (bucket, settings) = bucket_and_settings(access_request, &config)?;
+    let (bucket, settings) = authorized_bucket_and_settings(access_request, &config)?;
     check_grantees(requested_acl, &config)?;
     let writer = access_request.writer(&config);
     let acl =
@@ -77,7 +77,7 @@ pub async fn apply_new_object_acl(
     Ok(())
 }
 
-fn bucket_and_settings(
+fn authorized_bucket_and_settings(
     access_request: &AccessRequest,
     config: &Config,
 ) -> Result<(Bucket, Arc<BucketSettings>), Rejection> {
@@ -93,7 +93,7 @@ pub async fn resolve_bucket_acl(
     requested_acl: &RequestedAcl,
 ) -> Result<Acl, Rejection> {
     let config = backend.refresh_config().await?;
-    let (bucket, settings) = bucket_and_settings(access_request, &config)?;
+    let (bucket, settings) = authorized_bucket_and_settings(access_request, &config)?;
     check_grantees(requested_acl, &config)?;
     Ok(acl_controls(&settings).bucket_acl(requested_acl, &bucket.owner)?)
 }
@@ -106,7 +106,7 @@ pub async fn resolve_object_acl(
     attributes: &Attributes,
 ) -> Result<Acl, Rejection> {
     let config = backend.refresh_config().await?;
-    let (bucket, settings) = bucket_and_settings(access_request, &config)?;
+    let (bucket, settings) = authorized_bucket_and_settings(access_request, &config)?;
     check_grantees(requested_acl, &config)?;
     let owner = object_acl(&bucket, &settings, attributes).owner;
     Ok(acl_controls(&settings).object_acl(requested_acl, &owner, &bucket.owner)?)

@@ -21,7 +21,7 @@ pub const BYPASS_GOVERNANCE: &str = "s3:BypassGovernanceRetention";
 /// operation.
 pub fn for_operation(operation: &str, has_version_id: bool) -> Option<Actions> {
     let version_actions = if has_version_id {
-        for_version_operation(operation)
+        for_operation_with_version_id(operation)
     } else {
         None
     };
@@ -30,7 +30,7 @@ pub fn for_operation(operation: &str, has_version_id: bool) -> Option<Actions> {
         .or_else(|| for_bucket_operation(operation))
 }
 
-fn for_version_operation(operation: &str) -> Option<Actions> {
+fn for_operation_with_version_id(operation: &str) -> Option<Actions> {
     Some(match operation {
         "GetObject" | "HeadObject" => &["s3:GetObjectVersion"],
         "GetObjectAttributes" => &["s3:GetObjectVersion", "s3:GetObjectVersionAttributes"],
@@ -202,19 +202,19 @@ pub fn for_put_headers<T: AsRef<str>>(get_header: impl Fn(&str) -> Option<T>) ->
 
 /// Whether authorizing `action` can depend on the existing object's tags (`s3:ExistingObjectTag`)
 /// or ACL.
-pub fn applies_to_existing_object(action: &str) -> bool {
-    let has_suffix = |prefix: &str, suffixes: &[&str]| {
+pub fn may_depend_on_existing_object(action: &str) -> bool {
+    let is_action_in_family = |prefix: &str, suffixes: &[&str]| {
         action.strip_prefix(prefix).is_some_and(|suffix| {
             suffixes.contains(&suffix.strip_prefix("Version").unwrap_or(suffix))
         })
     };
-    has_suffix("s3:GetObject", &["", "Acl", "Attributes", "Tagging"])
-        || has_suffix("s3:PutObject", &["Acl", "Tagging"])
-        || has_suffix("s3:DeleteObject", &["Tagging"])
+    is_action_in_family("s3:GetObject", &["", "Acl", "Attributes", "Tagging"])
+        || is_action_in_family("s3:PutObject", &["Acl", "Tagging"])
+        || is_action_in_family("s3:DeleteObject", &["Tagging"])
 }
 
 /// Whether the operation acts on an existing multipart upload.
-pub fn is_upload_operation(operation: &str) -> bool {
+pub fn acts_on_existing_upload(operation: &str) -> bool {
     matches!(
         operation,
         "UploadPart"
@@ -291,12 +291,12 @@ mod tests {
     #[test]
     fn actions_on_existing_objects_are_classified() {
         assert!(
-            applies_to_existing_object("s3:GetObjectVersionTagging")
-                && applies_to_existing_object("s3:GetObject")
+            may_depend_on_existing_object("s3:GetObjectVersionTagging")
+                && may_depend_on_existing_object("s3:GetObject")
         );
         assert!(
-            !applies_to_existing_object("s3:PutObject")
-                && !applies_to_existing_object("s3:GetBucketPolicy")
+            !may_depend_on_existing_object("s3:PutObject")
+                && !may_depend_on_existing_object("s3:GetBucketPolicy")
         );
     }
 }

@@ -5,7 +5,7 @@ use crate::transfer::{AuthorizedBucket, ReadError, ReadRange};
 use crate::{Backend, OpError, now_ms, reading};
 use std::sync::atomic::{AtomicBool, Ordering};
 use tenfour_metadata_client::api::IndexCommand;
-use tenfour_metadata_client::api::index::{AttributeChange, EventKind, IndexDone};
+use tenfour_metadata_client::api::index::{AttributeChange, EventKind, IndexSuccess};
 use tenfour_types::{CommandId, ObjectKey, VersionId, VersionRef};
 
 /// Maximum number of attempts to change the attributes. A failed attempt is retried only if the
@@ -25,7 +25,8 @@ pub async fn change_attributes(
     let mut attempt = 1;
     loop {
         let access_request =
-            &*reading::with_object_state(backend, access_request, key, version).await?;
+            &*reading::with_object_attributes_if_needed(backend, access_request, key, version)
+                .await?;
         let result = if access_request.is_object_absent() {
             // The authorization assumed that the object does not exist, so the request must not
             // modify an object that has been created since.
@@ -35,7 +36,7 @@ pub async fn change_attributes(
         };
         if result.is_ok()
             || attempt == ATTEMPTS_MAX
-            || !access_request.depends_on_object(&backend.config())
+            || !access_request.needs_object_lookup(&backend.config())
         {
             return result;
         }
@@ -80,9 +81,9 @@ async fn commit_attribute_change(
 ) -> Result<Option<VersionId>, OpError> {
     // Whether the bucket's versioning was enabled or suspended when the command was last built and
     // authorized.
-    let has_versions = AtomicBool::new(false);
+    let is_bucket_versioned = AtomicBool::new(false);
     let build_command = |bucket: &AuthorizedBucket, _: CommandId| {
-        has_versions.store(bucket.has_versions(), Ordering::Relaxed);
+        is_bucket_versioned.store(bucket.is_versioned(), Ordering::Relaxed);
         let event_kind = match change {
             AttributeChange::Tags(tags) if tags.is_empty() => Some(EventKind::TagsDeleted),
             AttributeChange::Tags(_) => Some(EventKind::TagsPut),
@@ -101,7 +102,7 @@ async fn commit_attribute_change(
     };
     let result = backend.commit(access_request, key, &build_command).await;
     match result.map_err(|error| reading::hide_absence(backend, access_request, key, error))? {
-        IndexDone::Version(id) => Ok(Some(id).filter(|_| has_versions.into_inner())),
-        _ => Err(OpError::unexpected("ChangeAttributes")),
+        IndexSuccess::Version(id) => Ok(Some(id).filter(|_| is_bucket_versioned.into_inner())),
+        _ => Err(OpError::unexpected_response("ChangeAttributes")),
     }
 }

@@ -1,6 +1,6 @@
 //! The attributes of an object version: tags, retention, legal hold, storage class, ACL and
 //! encryption parameters. While a write is in progress, the gateway carries them in the object's
-//! header list. `split` separates them from the other headers when the object is stored.
+//! header list. `split_attributes` separates them from the other headers when the object is stored.
 
 use crate::dates::{iso_date, parse_iso_date};
 use crate::rejection::Rejection;
@@ -29,7 +29,7 @@ const ENCRYPTION_HEADER: &str = "x-tenfour-encryption";
 /// Internal header with the SSE-KMS key name exactly as the client specified it. The authorization
 /// of each part of a multipart upload uses this name. The header is not stored with the object, and
 /// clients cannot send it.
-const KEY_NAME_HEADER: &str = "x-tenfour-encryption-key-name";
+const KMS_KEY_NAME_HEADER: &str = "x-tenfour-encryption-key-name";
 const ATTRIBUTE_HEADERS: [&str; 5] = [
     TAGGING_HEADER,
     LOCK_MODE_HEADER,
@@ -70,14 +70,14 @@ pub fn is_attribute_header(name: &str) -> bool {
 /// Parsing should not fail, because `parse_attributes` has already validated the client's headers.
 /// If it does fail, all attributes are dropped except the encryption parameters, without which the
 /// object would be unreadable.
-pub fn split(mut headers: Headers) -> (Headers, Attributes) {
+pub fn split_attributes(mut headers: Headers) -> (Headers, Attributes) {
     let attributes = parse_attributes(&headers).unwrap_or_else(|_| Attributes {
         encryption: encryption(&headers).map(Box::new),
         ..Attributes::default()
     });
     let is_stored_header = |name: &str| {
         !is_attribute_header(name)
-            && ![ACL_HEADER, ENCRYPTION_HEADER, KEY_NAME_HEADER].contains(&name)
+            && ![ACL_HEADER, ENCRYPTION_HEADER, KMS_KEY_NAME_HEADER].contains(&name)
     };
     headers.0.retain(|(name, _)| is_stored_header(name));
     (headers, attributes)
@@ -126,23 +126,23 @@ pub fn encryption(headers: &Headers) -> Option<Encryption> {
 }
 
 /// Records the SSE-KMS key name that the client specified.
-pub fn put_key_name(headers: &mut Headers, key_name: &str) {
-    headers.0.retain(|(name, _)| name != KEY_NAME_HEADER);
+pub fn put_kms_key_name(headers: &mut Headers, key_name: &str) {
+    headers.0.retain(|(name, _)| name != KMS_KEY_NAME_HEADER);
     headers
         .0
-        .push((KEY_NAME_HEADER.to_owned(), key_name.to_owned()));
+        .push((KMS_KEY_NAME_HEADER.to_owned(), key_name.to_owned()));
 }
 
-/// Returns the name that `put_key_name` recorded.
-pub fn key_name(headers: &Headers) -> Option<&str> {
-    headers.get(KEY_NAME_HEADER)
+/// Returns the name that `put_kms_key_name` recorded.
+pub fn kms_key_name(headers: &Headers) -> Option<&str> {
+    headers.get(KMS_KEY_NAME_HEADER)
 }
 
 /// Rejects attribute and encryption headers if the cluster's feature level is below
 /// `OBJECT_VERSIONING_LEVEL`. At that level, processes of older releases may still run, and would
 /// store the attributes as ordinary headers.
 pub fn check_feature_level(headers: &Headers, feature_level: Level) -> Result<(), LevelTooLow> {
-    let has_attributes = || split(headers.clone()).1 != Attributes::default();
+    let has_attributes = || split_attributes(headers.clone()).1 != Attributes::default();
     let needs_feature_level = |name: &str| is_attribute_header(name) || name == ENCRYPTION_HEADER;
     if feature_level < OBJECT_VERSIONING_LEVEL
         && headers.0.iter().any(|(name, _)| needs_feature_level(name))
@@ -167,7 +167,7 @@ pub struct LevelTooLow {
     level: Level,
 }
 
-/// Encodes `attributes` into `headers`. The inverse of `split`.
+/// Encodes `attributes` into `headers`. The inverse of `split_attributes`.
 pub fn join(mut headers: Headers, attributes: &Attributes) -> Headers {
     let mut add_header = |name: &str, value: String| headers.0.push((name.to_owned(), value));
     if !attributes.tags.is_empty() {
@@ -360,12 +360,12 @@ fn parse_tags(query: &str) -> Result<Vec<(String, String)>, Rejection> {
 /// Validates tags against S3's rules.
 pub fn check_tags(tags: &[(String, String)], max_tags: usize) -> Result<(), Rejection> {
     if tags.len() > max_tags {
-        let subject = if max_tags == OBJECT_TAGS_MAX {
+        let message_subject = if max_tags == OBJECT_TAGS_MAX {
             "Object tags"
         } else {
             "Bucket tag count"
         };
-        let message = format!("{subject} cannot be greater than {max_tags}");
+        let message = format!("{message_subject} cannot be greater than {max_tags}");
         return Err(Rejection::new("InvalidTag", message).with_status(400));
     }
     for (index, (name, value)) in tags.iter().enumerate() {
@@ -430,7 +430,7 @@ mod tests {
             (LEGAL_HOLD_HEADER, "ON"),
             (STORAGE_CLASS_HEADER, "STANDARD_IA"),
         ]);
-        let (stored_headers, attributes) = split(input);
+        let (stored_headers, attributes) = split_attributes(input);
         assert_eq!(stored_headers, headers(&[("content-type", "text/plain")]));
         assert_eq!(
             attributes.tags,
@@ -440,24 +440,24 @@ mod tests {
             ]
         );
         assert_eq!(
-            split(join(stored_headers.clone(), &attributes)),
+            split_attributes(join(stored_headers.clone(), &attributes)),
             (stored_headers, attributes)
         );
         assert_eq!(
-            split(headers(&[(STORAGE_CLASS_HEADER, STANDARD_STORAGE_CLASS)])).1,
+            split_attributes(headers(&[(STORAGE_CLASS_HEADER, STANDARD_STORAGE_CLASS)])).1,
             Attributes::default()
         );
 
         let mut input = headers(&[("content-type", "text/plain")]);
         put_acl(&mut input, "alice".into(), Some("[]".into()));
         put_owner(&mut input, Some("bob"));
-        let (stored_headers, attributes) = split(input);
+        let (stored_headers, attributes) = split_attributes(input);
         assert_eq!(
             (attributes.owner(), attributes.grants()),
             (Some("alice"), Some("[]"))
         );
         assert_eq!(
-            split(join(stored_headers.clone(), &attributes)),
+            split_attributes(join(stored_headers.clone(), &attributes)),
             (stored_headers, attributes)
         );
     }
@@ -473,17 +473,17 @@ mod tests {
         };
         let mut input = headers(&[("content-type", "text/plain")]);
         put_encryption(&mut input, &encryption);
-        put_key_name(&mut input, "alias/a key");
-        assert_eq!(key_name(&input), Some("alias/a key"));
+        put_kms_key_name(&mut input, "alias/a key");
+        assert_eq!(kms_key_name(&input), Some("alias/a key"));
         assert!(
             check_feature_level(&input, Level(2)).is_err()
                 && check_feature_level(&input, OBJECT_VERSIONING_LEVEL).is_ok()
         );
-        let (stored_headers, attributes) = split(input);
+        let (stored_headers, attributes) = split_attributes(input);
         assert_eq!(stored_headers, headers(&[("content-type", "text/plain")]));
         assert_eq!(attributes.encryption.as_deref(), Some(&encryption));
         assert_eq!(
-            split(join(stored_headers.clone(), &attributes)),
+            split_attributes(join(stored_headers.clone(), &attributes)),
             (stored_headers, attributes)
         );
         assert!(!crate::headers::is_stored(ENCRYPTION_HEADER));
@@ -491,7 +491,7 @@ mod tests {
         let mut invalid_headers = headers(&[(TAGGING_HEADER, "aws:a=1")]);
         put_encryption(&mut invalid_headers, &encryption);
         assert_eq!(
-            split(invalid_headers).1.encryption.as_deref(),
+            split_attributes(invalid_headers).1.encryption.as_deref(),
             Some(&encryption)
         );
     }

@@ -26,7 +26,7 @@ const WINDOW_BYTES_MAX: u64 = 16 << 20;
 /// One read of a batch.
 pub struct BatchRead {
     /// The `s3:GetObject` request to authorize for this key.
-    pub access: AccessRequest,
+    pub access_request: AccessRequest,
     pub key: ObjectKey,
     pub range: ReadRange,
 }
@@ -38,10 +38,12 @@ impl BatchRead {
         config: &Config,
         attributes: Option<&Attributes>,
     ) -> Result<(), ReadError> {
-        if self.access.depends_on_object(config) {
-            self.access.with_object(attributes.cloned()).check(config)?;
+        if self.access_request.needs_object_lookup(config) {
+            self.access_request
+                .with_object_attributes(attributes.cloned())
+                .check(config)?;
         } else {
-            self.access.check(config)?;
+            self.access_request.check(config)?;
         }
         Ok(())
     }
@@ -62,7 +64,7 @@ pub async fn open_many(
     let first_read = valid_reads().next();
     let lookup = match first_read {
         Some(read) => {
-            let authorizer = LookupAuthorizer(&read.access);
+            let authorizer = LookupAuthorizer(&read.access_request);
             backend.look_up_many(&authorizer, &keys_and_ranges).await
         }
         None => Ok(BatchLookup::skipped(backend.config(), 0)),
@@ -74,8 +76,8 @@ pub async fn open_many(
             .map(|_| Some(Err(error.clone())))
             .collect(),
     });
-    let mut objects = objects.into_iter();
-    let (mut results, mut deferred_opens) = (Vec::with_capacity(items.len()), Vec::new());
+    let mut lookup_results = objects.into_iter();
+    let (mut results, mut async_opens) = (Vec::with_capacity(items.len()), Vec::new());
     for (position, item) in items.iter().enumerate() {
         let read = match item {
             Ok(read) => read,
@@ -84,7 +86,7 @@ pub async fn open_many(
                 continue;
             }
         };
-        let lookup_result = objects.next().flatten();
+        let lookup_result = lookup_results.next().flatten();
         let object = match lookup_result
             .and_then(|result| authorize_lookup_result(backend, &config, read, result))
         {
@@ -102,14 +104,13 @@ pub async fn open_many(
             None => None,
         };
         results.push(None);
-        deferred_opens.push(Box::pin(async move {
+        async_opens.push(Box::pin(async move {
             let result = open_and_unlock(backend, read, object, customer_key).await;
             (position, result.map_err(Rejection::from))
         }));
     }
-    let mut deferred_opens =
-        futures::stream::iter(deferred_opens).buffer_unordered(CONCURRENT_OPENS_MAX);
-    while let Some((position, result)) = deferred_opens.next().await {
+    let mut async_opens = futures::stream::iter(async_opens).buffer_unordered(CONCURRENT_OPENS_MAX);
+    while let Some((position, result)) = async_opens.next().await {
         results[position] = Some(result);
     }
     results.into_iter().flatten().collect()
@@ -138,7 +139,7 @@ fn authorize_lookup_result(
     let decision = read.authorize(config, attributes);
     Some(match (decision, result) {
         (Err(error), _) => Err(error),
-        (_, Err(error)) if must_hide_absence(backend, &read.access, &read.key, &error) => {
+        (_, Err(error)) if must_hide_absence(backend, &read.access_request, &read.key, &error) => {
             Err(AccessError::Denied.into())
         }
         (_, result) => result,
@@ -147,7 +148,11 @@ fn authorize_lookup_result(
 
 async fn open_and_unlock(
     backend: &dyn Backend,
-    BatchRead { access, key, range }: &BatchRead,
+    BatchRead {
+        access_request: access,
+        key,
+        range,
+    }: &BatchRead,
     authorized_object: Option<OpenObject>,
     customer_key: Option<&CustomerKey>,
 ) -> Result<OpenObject, OpError> {

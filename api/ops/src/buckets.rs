@@ -97,7 +97,7 @@ pub async fn create(
     };
     match backend.commit_cluster_command(command).await? {
         ClusterSuccess::Bucket(bucket) => Ok(bucket),
-        _ => Err(OpError::unexpected("CreateBucket")),
+        _ => Err(OpError::unexpected_response("CreateBucket")),
     }
 }
 
@@ -110,7 +110,7 @@ pub async fn find(
 }
 
 /// Returns the bucket's latest settings.
-pub async fn settings(
+pub async fn authorized_settings(
     backend: &dyn Backend,
     access_request: &AccessRequest,
 ) -> Result<Arc<BucketSettings>, OpError> {
@@ -157,7 +157,9 @@ pub async fn remove(backend: &dyn Backend, access_request: &AccessRequest) -> Re
     }
     // If the bucket has multipart uploads but no objects, abort the uploads. Skip this step if an
     // earlier DeleteBucket left the bucket closed, because a closed bucket rejects aborts.
-    if state == BucketState::Open && !is_empty(backend, access_request, bucket_id).await? {
+    if state == BucketState::Open
+        && !has_no_objects_or_uploads(backend, access_request, bucket_id).await?
+    {
         ensure_no_objects(backend, access_request).await?;
         abort_uploads(backend, access_request).await?;
     }
@@ -165,9 +167,9 @@ pub async fn remove(backend: &dyn Backend, access_request: &AccessRequest) -> Re
         .commit_cluster_command(ClusterCommand::CloseBucket { bucket: bucket_id })
         .await?
     else {
-        return Err(OpError::unexpected("CloseBucket"));
+        return Err(OpError::unexpected_response("CloseBucket"));
     };
-    let emptiness_check = is_empty(backend, access_request, bucket_id).await;
+    let emptiness_check = has_no_objects_or_uploads(backend, access_request, bucket_id).await;
     let was_found_empty = matches!(emptiness_check, Ok(true));
     backend
         .commit_cluster_command(ClusterCommand::FinishCloseBucket {
@@ -191,7 +193,10 @@ async fn ensure_no_objects(
         limit: 1,
         ..listing::PageRequest::default()
     };
-    let has_no_objects = match settings(backend, access_request).await?.versioning {
+    let has_no_objects = match authorized_settings(backend, access_request)
+        .await?
+        .versioning
+    {
         Versioning::Off => listing::list_page(backend, access_request, &first_entry_request)
             .await?
             .entries
@@ -244,7 +249,7 @@ async fn abort_uploads(
     }
 }
 
-async fn is_empty(
+async fn has_no_objects_or_uploads(
     backend: &dyn Backend,
     access_request: &AccessRequest,
     bucket_id: BucketId,
@@ -259,7 +264,7 @@ async fn is_empty(
             {
                 IndexResponse::IsEmpty(true) => {}
                 IndexResponse::IsEmpty(false) => return Ok(false),
-                _ => return Err(OpError::unexpected("IsEmpty")),
+                _ => return Err(OpError::unexpected_response("IsEmpty")),
             }
         }
         // If a metadata group was split meanwhile, the loop above may have missed the new group, so

@@ -5,7 +5,7 @@ use crate::attributes::{
     STORAGE_CLASS_HEADER, TAGGING_HEADER,
 };
 use crate::now_ms;
-use tenfour_access::policy::COPY_SOURCE;
+use tenfour_access::policy::COPY_SOURCE_KEY;
 use tenfour_metadata_client::api::Precondition;
 use tenfour_outbound::percent::percent_decode;
 use time::OffsetDateTime;
@@ -50,12 +50,14 @@ const HEADER_CONDITION_KEYS: [(&str, &str); 21] = [
 const DAY_MS: i128 = 86_400_000;
 
 /// A policy condition key, and the value that the request gives it.
-pub type ConditionValue = (String, String);
+pub type ConditionKeyValue = (String, String);
 
 /// Returns the condition keys for a request's headers. `get_header` returns the value of a header,
 /// given its lower-case name. For protocols other than HTTP, `get_header` returns the equivalent
 /// request field.
-pub fn from_headers<T: AsRef<str>>(get_header: impl Fn(&str) -> Option<T>) -> Vec<ConditionValue> {
+pub fn from_headers<T: AsRef<str>>(
+    get_header: impl Fn(&str) -> Option<T>,
+) -> Vec<ConditionKeyValue> {
     let header_value = |name: &str| get_header(name).map(|value| value.as_ref().to_owned());
     let to_condition_value = |(header_name, condition_key): &(&str, &str)| {
         Some(((*condition_key).to_owned(), header_value(header_name)?))
@@ -66,7 +68,7 @@ pub fn from_headers<T: AsRef<str>>(get_header: impl Fn(&str) -> Option<T>) -> Ve
         .collect();
     values.extend(
         header_value("x-amz-copy-source")
-            .map(|source| (COPY_SOURCE.to_owned(), canonical_copy_source(&source))),
+            .map(|source| (COPY_SOURCE_KEY.to_owned(), canonical_copy_source(&source))),
     );
     if let Some(retain_until) = header_value(RETAIN_UNTIL_HEADER)
         .and_then(|retain_until| OffsetDateTime::parse(&retain_until, &Rfc3339).ok())
@@ -100,7 +102,7 @@ fn canonical_copy_source(header_value: &str) -> String {
 }
 
 /// Returns the condition keys for the object tags in a request.
-pub fn from_tags(tags: impl Iterator<Item = (String, String)>) -> Vec<ConditionValue> {
+pub fn from_tags(tags: impl Iterator<Item = (String, String)>) -> Vec<ConditionKeyValue> {
     let to_condition_values = |(name, value): (String, String)| {
         [
             (format!("s3:RequestObjectTag/{name}"), value),
@@ -111,7 +113,7 @@ pub fn from_tags(tags: impl Iterator<Item = (String, String)>) -> Vec<ConditionV
 }
 
 /// Returns the condition keys for the bucket tags in a request.
-pub fn from_bucket_tags(tags: impl Iterator<Item = (String, String)>) -> Vec<ConditionValue> {
+pub fn from_bucket_tags(tags: impl Iterator<Item = (String, String)>) -> Vec<ConditionKeyValue> {
     let to_condition_values = |(name, value): (String, String)| {
         [
             (format!("aws:RequestTag/{name}"), value),
@@ -122,7 +124,7 @@ pub fn from_bucket_tags(tags: impl Iterator<Item = (String, String)>) -> Vec<Con
 }
 
 /// Returns `s3:VersionId` if the request names a version.
-pub fn from_version(version_id: Option<&str>) -> Vec<ConditionValue> {
+pub fn from_version(version_id: Option<&str>) -> Vec<ConditionKeyValue> {
     version_id
         .map(|id| ("s3:VersionId".to_owned(), id.to_owned()))
         .into_iter()
@@ -131,7 +133,7 @@ pub fn from_version(version_id: Option<&str>) -> Vec<ConditionValue> {
 
 /// Returns the condition keys for a write's precondition. The values are formatted as in the HTTP
 /// headers.
-pub fn from_precondition(precondition: &Precondition) -> Vec<ConditionValue> {
+pub fn from_precondition(precondition: &Precondition) -> Vec<ConditionKeyValue> {
     let (key, value) = match precondition {
         // `Precondition::Version` is used only by the gateway itself, never by clients, so it has
         // no condition key.
@@ -149,7 +151,7 @@ pub fn from_precondition(precondition: &Precondition) -> Vec<ConditionValue> {
 /// Returns `s3:ObjectCreationOperation`, which is `false` for the multipart operations that cannot
 /// carry a precondition. A policy that requires conditional writes uses this key to exempt those
 /// operations.
-pub fn from_operation(operation: &str) -> Vec<ConditionValue> {
+pub fn from_operation(operation: &str) -> Vec<ConditionKeyValue> {
     let creates_object = match operation {
         "PutObject" | "PostObject" | "CopyObject" | "CompleteMultipartUpload" => true,
         "CreateMultipartUpload" | "UploadPart" | "UploadPartCopy" => false,

@@ -17,8 +17,8 @@ use crate::encryption::{ReadScope, WriteEncryption, unlock};
 use crate::reading::open;
 use crate::requester::AccessRequest;
 use crate::transfer::{
-    BodyStream, BodySummary, ComputedDigests, Destination, PutResult, ReadError, ReadRange, Source,
-    SourceError, WriteError,
+    BodyStream, BodySummary, ComputedDigests, PutResult, ReadError, ReadRange, Source, SourceError,
+    WriteDestination, WriteError,
 };
 use crate::{Backend, OpError};
 use bytes::Bytes;
@@ -32,7 +32,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 
 /// Maximum number of concurrent copies.
-const COPIES_MAX: usize = 4;
+const CONCURRENT_COPIES_MAX: usize = 4;
 /// Pipeline memory needed per copy: one stripe being read and two being written, plus a margin.
 const COPY_MEMORY_BYTES: usize = 48 << 20;
 /// Maximum time that a copy waits for a permit when `CopyLimiter` has none left.
@@ -42,7 +42,7 @@ const COPY_QUEUE_TIMEOUT: Duration = Duration::from_secs(15);
 #[derive(Clone)]
 pub struct CopySourceSpec {
     /// The request to authorize for reading the source: the requester and the source bucket.
-    pub access: AccessRequest,
+    pub read_access_request: AccessRequest,
     pub key: ObjectKey,
     /// `None` for the current version.
     pub version: Option<VersionRef>,
@@ -59,7 +59,7 @@ impl CopySourceSpec {
     pub async fn fetch_tags(&self, backend: &dyn Backend) -> Vec<(String, String)> {
         let source = open(
             backend,
-            &self.access,
+            &self.read_access_request,
             &self.key,
             self.version,
             ReadRange::Head,
@@ -86,7 +86,7 @@ pub fn with_source_tags(
 /// The destination of a copy, and the checksums to store with it.
 pub struct CopyTarget {
     /// An object or a part.
-    pub destination: Destination,
+    pub destination: WriteDestination,
     pub checksum_kinds: Vec<ChecksumKind>,
 }
 
@@ -99,7 +99,7 @@ pub struct CopyLimiter {
 impl CopyLimiter {
     /// Allows as many copies as fit in `memory_bytes` of pipeline memory.
     pub fn new(memory_bytes: usize) -> Self {
-        let concurrency = (memory_bytes / COPY_MEMORY_BYTES).clamp(1, COPIES_MAX);
+        let concurrency = (memory_bytes / COPY_MEMORY_BYTES).clamp(1, CONCURRENT_COPIES_MAX);
         Self {
             permits: Semaphore::new(concurrency),
             queue_timeout: COPY_QUEUE_TIMEOUT.scaled(),
@@ -152,7 +152,7 @@ where
 {
     let open_result = open(
         backend,
-        &copy_source.access,
+        &copy_source.read_access_request,
         &copy_source.key,
         copy_source.version,
         copy_source.range,
@@ -169,7 +169,7 @@ where
     })?;
     unlock(
         backend,
-        &copy_source.access,
+        &copy_source.read_access_request,
         &mut object,
         copy_source.customer_key.as_ref(),
         ReadScope::Bytes,
@@ -385,7 +385,7 @@ mod tests {
         assert!(limiter.acquire().await.is_ok());
         assert_eq!(
             CopyLimiter::new(usize::MAX).permits.available_permits(),
-            COPIES_MAX
+            CONCURRENT_COPIES_MAX
         );
         assert_eq!(CopyLimiter::new(0).permits.available_permits(), 1);
     }

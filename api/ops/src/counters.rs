@@ -29,12 +29,12 @@ pub struct Counters {
     pub requests: Arc<RequestCounters>,
     /// Time spent copying request bodies into RDMA-registered memory, and computing the checksums
     /// that the client requested.
-    pub receive: Stage,
+    pub receive: StageTimings,
     /// Time spent on erasure coding and checksum computation.
-    pub encode: Stage,
+    pub encode: StageTimings,
     /// Time spent on MD5 hashing, mostly on dedicated threads. One hashing step advances the MD5 of
     /// several request bodies (streams) in parallel, and counts as one execution of the stage.
-    pub hash: Stage,
+    pub hash: StageTimings,
     /// Bytes processed by the `hash` stage.
     pub hash_bytes: AtomicU64,
     /// Sum, over all steps of the `hash` stage, of the bytes that the step hashed per stream.
@@ -43,17 +43,17 @@ pub struct Counters {
     /// Time from the end of encoding until all 14 shards are durable and the MD5 is computed. For a
     /// small object that is packed into a shared stripe, the time until the object is durable,
     /// including any wait for the previous shared stripe to be written.
-    pub fanout: Stage,
+    pub fanout: StageTimings,
     /// Time spent writing stripes that are shared by small objects.
-    pub pack: Stage,
+    pub pack: StageTimings,
     /// Time spent on commits to the metadata service.
-    pub commit: Stage,
+    pub commit: StageTimings,
     /// Time spent reading manifests.
-    pub lookup: Stage,
+    pub lookup: StageTimings,
     /// Manifest reads that reused the result of an identical concurrent lookup.
     pub shared_lookups: AtomicU64,
     /// Time spent fetching and verifying a stripe's data, after the manifest lookup.
-    pub gather: Stage,
+    pub gather: StageTimings,
     /// Objects and parts stored.
     pub puts: AtomicU64,
     /// Reads of objects or ranges.
@@ -118,10 +118,10 @@ pub struct Counters {
     /// Shards and bytes by transport.
     pub traffic: TrafficByTransport,
     /// Counters for HTTP requests whose headers carry an RDMA token.
-    pub tokens: Arc<RdmaTokenCounters>,
-    pub handles: Arc<HandleCounters>,
+    pub rdma_tokens: Arc<RdmaTokenCounters>,
+    pub object_handles: Arc<HandleCounters>,
     /// Versions and uploads examined by lifecycle scans.
-    pub lifecycle_rows: AtomicU64,
+    pub lifecycle_rows_scanned: AtomicU64,
     /// Current object versions that lifecycle rules expired.
     pub lifecycle_objects: AtomicU64,
     /// Noncurrent versions that lifecycle rules expired.
@@ -175,12 +175,12 @@ impl Counters {
             ("overloads", &self.memory_timeouts),
             ("events_delivered", &self.events_delivered),
             ("events_failed", &self.events_failed),
-            ("rdma_token_puts", &self.tokens.puts),
-            ("rdma_token_gets", &self.tokens.gets),
-            ("rdma_token_bytes", &self.tokens.bytes),
-            ("rdma_token_declined", &self.tokens.declined_requests),
-            ("rdma_token_failed", &self.tokens.failed),
-            ("lifecycle_rows", &self.lifecycle_rows),
+            ("rdma_token_puts", &self.rdma_tokens.puts),
+            ("rdma_token_gets", &self.rdma_tokens.gets),
+            ("rdma_token_bytes", &self.rdma_tokens.bytes),
+            ("rdma_token_declined", &self.rdma_tokens.declined_requests),
+            ("rdma_token_failed", &self.rdma_tokens.failed),
+            ("lifecycle_rows", &self.lifecycle_rows_scanned),
             ("lifecycle_objects", &self.lifecycle_objects),
             ("lifecycle_versions", &self.lifecycle_versions),
             ("lifecycle_markers", &self.lifecycle_markers),
@@ -188,7 +188,7 @@ impl Counters {
         ] {
             add_counter(name.to_owned(), value);
         }
-        for (name, value) in self.handles.named_values() {
+        for (name, value) in self.object_handles.named_values() {
             add_counter(name.to_owned(), value);
         }
         for provider in PROVIDERS {
@@ -205,7 +205,7 @@ impl Counters {
     }
 
     /// Returns the PUT stages in pipeline order, followed by the GET stages.
-    pub fn stages(&self) -> [(&'static str, &Stage); 7] {
+    pub fn stages(&self) -> [(&'static str, &StageTimings); 7] {
         [
             ("receive", &self.receive),
             ("encode", &self.encode),
@@ -235,7 +235,7 @@ pub struct RdmaTokenCounters {
 
 /// Timings of one pipeline stage.
 #[derive(Debug, Default)]
-pub struct Stage {
+pub struct StageTimings {
     /// Number of executions.
     pub count: AtomicU64,
     /// Total elapsed time.
@@ -244,13 +244,13 @@ pub struct Stage {
     pub busy_nanos: AtomicU64,
 }
 
-impl Stage {
+impl StageTimings {
     /// Runs and times synchronous work.
     pub fn run<T>(&self, work: impl FnOnce() -> T) -> T {
         let started_at = Instant::now();
         let result = work();
         let nanos = started_at.elapsed().as_nanos() as u64;
-        self.add(nanos, nanos);
+        self.record_execution(nanos, nanos);
         result
     }
 
@@ -265,7 +265,7 @@ impl Stage {
     }
 
     /// Records one execution of the stage.
-    pub fn add(&self, wall_nanos: u64, busy_nanos: u64) {
+    pub fn record_execution(&self, wall_nanos: u64, busy_nanos: u64) {
         self.count.fetch_add(1, Ordering::Relaxed);
         self.wall_nanos.fetch_add(wall_nanos, Ordering::Relaxed);
         self.busy_nanos.fetch_add(busy_nanos, Ordering::Relaxed);
@@ -275,7 +275,7 @@ impl Stage {
 /// A future whose execution time is added to a stage. Nothing is recorded unless the future
 /// completes.
 pub struct TimedFuture<'a, F> {
-    stage: &'a Stage,
+    stage: &'a StageTimings,
     started_at: Option<Instant>,
     busy_nanos: u64,
     work: Pin<Box<F>>,
@@ -291,7 +291,7 @@ impl<F: Future> Future for TimedFuture<'_, F> {
         self.busy_nanos += now.elapsed().as_nanos() as u64;
         if poll_result.is_ready() {
             self.stage
-                .add(start.elapsed().as_nanos() as u64, self.busy_nanos);
+                .record_execution(start.elapsed().as_nanos() as u64, self.busy_nanos);
         }
         poll_result
     }

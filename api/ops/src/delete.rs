@@ -2,13 +2,13 @@
 
 use crate::rejection::Rejection;
 use crate::requester::AccessRequest;
-use crate::retention::{wait_if_just_expired, with_governance_bypass};
+use crate::retention::{wait_if_retention_just_expired, with_governance_bypass};
 use crate::transfer::AuthorizedBucket;
 use crate::{Backend, OpError, actions, condition_keys, now_ms, reading};
 use futures::StreamExt as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tenfour_metadata_client::api::IndexCommand;
-use tenfour_metadata_client::api::index::{DeleteConditions, EventKind, IndexDone, NewVersion};
+use tenfour_metadata_client::api::index::{DeleteConditions, EventKind, IndexSuccess, NewVersion};
 use tenfour_types::{Attributes, CommandId, ObjectKey, VersionId, VersionRef};
 
 /// Maximum number of metadata commands in flight per DeleteObjects request. Concurrency helps
@@ -50,7 +50,7 @@ impl Deletion {
                 object: conditions.object.clone(),
                 ..DeleteConditions::default()
             };
-        let creates_marker = version.is_none() && bucket.has_versions();
+        let creates_marker = version.is_none() && bucket.is_versioned();
         let event_kind = if creates_marker {
             EventKind::MarkerCreated
         } else {
@@ -61,7 +61,7 @@ impl Deletion {
         // it. It can express only a deletion in an unversioned bucket that raises no event and has
         // no condition other than `conditions.object`.
         if notification.is_none()
-            && !bucket.has_versions()
+            && !bucket.is_versioned()
             && has_only_object_precondition
             && matches!(version, None | Some(VersionRef::Null))
         {
@@ -71,7 +71,7 @@ impl Deletion {
                 precondition: conditions.object,
             };
         }
-        let marker = NewVersion {
+        let marker_params = NewVersion {
             versioning: bucket.settings.versioning,
             nonce: rand::random(),
             attributes: Attributes::default(),
@@ -83,7 +83,7 @@ impl Deletion {
             key,
             version,
             conditions,
-            marker,
+            marker_params,
             deleted_ms: deleted_at_ms,
             bypass_governance,
         }
@@ -108,7 +108,7 @@ pub async fn delete_one(
     deletion: &Deletion,
 ) -> Result<DeleteOutcome, OpError> {
     let deleted_at_ms = now_ms();
-    let access_request = reading::with_conditional_access(
+    let access_request = reading::with_precondition_permission(
         backend,
         access_request,
         &deletion.key,
@@ -123,24 +123,25 @@ pub async fn delete_one(
     };
     // Whether the bucket's versioning was enabled or suspended when the command was last built and
     // authorized.
-    let has_versions = AtomicBool::new(false);
+    let is_bucket_versioned = AtomicBool::new(false);
     let build_command = |bucket: &AuthorizedBucket, _: CommandId| {
-        has_versions.store(bucket.has_versions(), Ordering::Relaxed);
+        is_bucket_versioned.store(bucket.is_versioned(), Ordering::Relaxed);
         deletion.to_command(bucket, deleted_at_ms)
     };
     let mut result = backend
         .commit(&access_request, &deletion.key, &build_command)
         .await;
     if matches!(result, Err(OpError::Locked))
-        && wait_if_just_expired(backend, &access_request, &deletion.key, deletion.version).await
+        && wait_if_retention_just_expired(backend, &access_request, &deletion.key, deletion.version)
+            .await
     {
         result = backend
             .commit(&access_request, &deletion.key, &build_command)
             .await;
     }
     match result? {
-        IndexDone::VersionDeleted { id, is_marker } => Ok(DeleteOutcome {
-            version_id: id.filter(|_| has_versions.into_inner()),
+        IndexSuccess::VersionDeleted { id, is_marker } => Ok(DeleteOutcome {
+            version_id: id.filter(|_| is_bucket_versioned.into_inner()),
             is_marker,
         }),
         _ => Ok(DeleteOutcome::default()),

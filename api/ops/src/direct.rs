@@ -8,7 +8,7 @@
 //! [`DirectStripe`](crate::transfer::DirectStripe).
 
 use tenfour_rdma::Provider;
-use tenfour_types::direct::ClientAccess;
+use tenfour_types::direct::DirectReadSupport;
 
 /// Default for [`DirectReadSettings::min_bytes`].
 pub const MIN_BYTES_DEFAULT: u64 = 1 << 20;
@@ -58,22 +58,22 @@ pub enum ClientRoute {
 }
 
 impl ClientRoute {
-    pub fn is_served_by(self, access: &ClientAccess) -> bool {
+    pub fn is_supported_by_node(self, node_access: &DirectReadSupport) -> bool {
         match self {
-            Self::Listener(_) => self.endpoints(access).next().is_some(),
-            Self::DcTarget => access.serves_dc_targets,
+            Self::Listener(_) => self.endpoints(node_access).next().is_some(),
+            Self::DcTarget => node_access.can_write_to_dc_targets,
         }
     }
 
     /// Returns the node's endpoints that a client on this route may connect to.
-    pub fn endpoints(self, access: &ClientAccess) -> impl Iterator<Item = &String> {
+    pub fn endpoints(self, node_access: &DirectReadSupport) -> impl Iterator<Item = &String> {
         let scheme = match self {
             Self::Listener(Provider::Shm) => Some("shm"),
             Self::Listener(Provider::Tcp) => Some("tcp"),
             Self::Listener(Provider::Verbs) => Some("verbs"),
             Self::DcTarget => None,
         };
-        access
+        node_access
             .endpoints
             .iter()
             .filter(move |endpoint| scheme.is_some_and(|scheme| endpoint.starts_with(scheme)))

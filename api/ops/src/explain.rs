@@ -1,7 +1,7 @@
 //! Simulates a request to explain whether a user may perform an action, and which policy statement
 //! decides the outcome. Uses the same code path as real requests.
 
-use crate::requester::{RequestContext, Requester, Verdict, directory};
+use crate::requester::{RequestContext, Requester, Verdict, iam_directory};
 use crate::transfer::{AccessError, Authorize as _};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -69,8 +69,8 @@ pub fn explain(config: &Config, query: &ExplainQuery) -> Result<Verdict, Explain
         .context
         .iter()
         .try_for_each(|(key, _)| validate_condition_key(key))?;
-    let user = find_enabled_access_key(config, &query.user)?;
-    let requester = Requester::new(&user.access_key, &user.secret_key);
+    let access_key_record = find_enabled_access_key(config, &query.user)?;
+    let requester = Requester::new(&access_key_record.access_key, &access_key_record.secret_key);
     let (source_ip_values, condition_values): (Vec<_>, Vec<_>) = query
         .context
         .iter()
@@ -86,7 +86,7 @@ pub fn explain(config: &Config, query: &ExplainQuery) -> Result<Verdict, Explain
     let requester = requester.with_request_context(Some(&request_context));
     if !query.action.to_ascii_lowercase().starts_with("s3:") {
         let requester = requester.with_condition_keys(condition_values);
-        return explain_without_bucket(config, &requester, query);
+        return explain_non_s3_action(config, &requester, query);
     }
     let result = match query
         .resource
@@ -108,7 +108,7 @@ pub fn explain(config: &Config, query: &ExplainQuery) -> Result<Verdict, Explain
                 .for_actions(&[action], key)
                 .with_condition_keys(condition_values);
             access_request
-                .with_object(Some(Attributes::default()))
+                .with_object_attributes(Some(Attributes::default()))
                 .check(config)
                 .map(drop)
         }
@@ -117,7 +117,7 @@ pub fn explain(config: &Config, query: &ExplainQuery) -> Result<Verdict, Explain
             .authorize(config, &query.action, &query.resource)
             .map(drop),
     };
-    match (request_context.verdict(), result) {
+    match (request_context.first_verdict(), result) {
         (Some(verdict), _) => Ok(verdict),
         (None, Err(AccessError::NoSuchBucket)) => Err(invalid_query_error(format!(
             "the bucket of the resource {} does not exist",
@@ -147,7 +147,7 @@ fn intern_action(action: &str) -> Option<&'static str> {
 }
 
 /// Evaluates an action outside S3, such as an IAM action. Only the identity's own policies apply.
-fn explain_without_bucket(
+fn explain_non_s3_action(
     config: &Config,
     requester: &Requester,
     query: &ExplainQuery,
@@ -195,7 +195,7 @@ fn find_enabled_access_key<'a>(config: &'a Config, name: &str) -> Result<&'a Use
         return enabled_user
             .ok_or_else(|| invalid_query_error(format!("the access key {name} is disabled")));
     }
-    let directory = directory(config);
+    let directory = iam_directory(config);
     let Ok(user) = directory.user(name) else {
         return Err(invalid_query_error(format!(
             "no user has the name or access key {name}"

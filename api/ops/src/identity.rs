@@ -3,7 +3,7 @@
 //!
 //! Like the other [attributes](crate::attributes), the identity is passed in the headers of a PUT
 //! or a multipart upload. A write with an identity is committed with
-//! [`IndexCommand::PlaceVersion`]. If the key already has a version with that id, the write fails
+//! [`IndexCommand::InsertCopiedVersion`]. If the key already has a version with that id, the write fails
 //! with `PreconditionFailed` and changes nothing.
 
 use crate::transfer::{Authorize, AuthorizedBucket};
@@ -50,7 +50,7 @@ impl VersionIdentity {
 
     /// Builds the command that commits a version with this identity. The bucket's default retention
     /// does not apply: a copy has the retention of its original.
-    pub fn to_command(
+    pub fn build_insert_command(
         &self,
         bucket: &AuthorizedBucket,
         key: ObjectKey,
@@ -72,9 +72,9 @@ impl VersionIdentity {
             &mut attributes,
             &bucket.bucket,
             &bucket.settings,
-            bucket.writer.as_deref(),
+            bucket.writer_id.as_deref(),
         );
-        IndexCommand::PlaceVersion {
+        IndexCommand::InsertCopiedVersion {
             bucket: bucket.id,
             key,
             manifest,
@@ -85,24 +85,25 @@ impl VersionIdentity {
 
     /// Commits a delete marker with this identity. Returns `false` if the key already has a version
     /// with this id.
-    pub async fn place_marker(
+    pub async fn insert_delete_marker(
         &self,
         backend: &dyn Backend,
         authorizer: &dyn Authorize,
         key: &ObjectKey,
     ) -> Result<bool, OpError> {
-        let build_command = |bucket: &AuthorizedBucket, command_id| IndexCommand::PlaceVersion {
-            bucket: bucket.id,
-            key: key.clone(),
-            manifest: Manifest::delete_marker(command_id, self.modified_ms),
-            stripes: Vec::new(),
-            attributes: Attributes {
-                id: self.id,
-                is_marker: true,
-                replaced_ms: self.replaced_ms,
-                ..Attributes::default()
-            },
-        };
+        let build_command =
+            |bucket: &AuthorizedBucket, command_id| IndexCommand::InsertCopiedVersion {
+                bucket: bucket.id,
+                key: key.clone(),
+                manifest: Manifest::delete_marker(command_id, self.modified_ms),
+                stripes: Vec::new(),
+                attributes: Attributes {
+                    id: self.id,
+                    is_marker: true,
+                    replaced_ms: self.replaced_ms,
+                    ..Attributes::default()
+                },
+            };
         match backend.commit(authorizer, key, &build_command).await {
             Ok(_) => Ok(true),
             Err(OpError::PreconditionFailed) => Ok(false),
@@ -122,7 +123,7 @@ mod as_marker {
         id: &VersionId,
         serializer: S,
     ) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(&id.to_marker())
+        serializer.serialize_str(&id.to_listing_marker())
     }
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(
@@ -130,7 +131,9 @@ mod as_marker {
     ) -> Result<VersionId, D::Error> {
         match String::deserialize(deserializer)?.parse() {
             Ok(VersionRef::Id(id)) => Ok(id),
-            _ => Err(D::Error::custom("expected a version id in listing marker format")),
+            _ => Err(D::Error::custom(
+                "expected a version id in listing marker format",
+            )),
         }
     }
 }

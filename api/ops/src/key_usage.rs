@@ -115,11 +115,11 @@ impl KeyUsageRecorder {
         let Ok(object_key) = ObjectKey::new(&access_key) else {
             return;
         };
-        let build_command = |bucket: &AuthorizedBucket, version: CommandId| {
+        let build_command = |bucket: &AuthorizedBucket, command_id: CommandId| {
             let headers = [(SERVICE_HEADER, service), (REGION_HEADER, &*self.region)];
             let headers = headers.map(|(name, value)| (name.to_owned(), value.to_owned()));
             let manifest = Manifest {
-                version,
+                version: command_id,
                 size: 0,
                 etag: EMPTY_ETAG,
                 modified_ms: used_at_ms,

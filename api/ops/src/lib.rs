@@ -57,14 +57,14 @@ pub use not_ready::NotReady;
 
 use crate::counters::Counters;
 use crate::transfer::{
-    AccessError, Authorize, AuthorizedBucket, BatchLookup, BodyStream, Destination, OpenObject,
-    PutResult, ReadError, ReadRange, Source, WriteError,
+    AccessError, Authorize, AuthorizedBucket, BatchLookup, BodyStream, OpenObject, PutResult,
+    ReadError, ReadRange, Source, WriteDestination, WriteError,
 };
 use encryption::EncryptionSettings;
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_kms::{KeyError, KeyManager};
-use tenfour_metadata_client::api::index::{IndexDone, VersionPage, VersionsRequest};
+use tenfour_metadata_client::api::index::{IndexSuccess, VersionPage, VersionsRequest};
 use tenfour_metadata_client::api::{
     ClusterCommand, ClusterRejection, Config, IndexCommand, IndexQuery, IndexRejection,
     IndexResponse, ListPage, ListRequest,
@@ -154,7 +154,7 @@ pub trait Backend: Send + Sync + 'static {
     async fn put(
         &self,
         authorizer: &dyn Authorize,
-        destination: Destination,
+        destination: WriteDestination,
         source: &mut dyn Source,
     ) -> Result<PutResult, WriteError>;
     /// Reads an object, or one of its versions.
@@ -181,7 +181,7 @@ pub trait Backend: Send + Sync + 'static {
         vec![Ok(()); bodies.len()]
     }
     /// Waits until the version has been imported into this cluster. For versions that [are still
-    /// served from the import source](OpenObject::is_passed_through).
+    /// served from the import source](OpenObject::is_from_import_source).
     async fn fetch_imported(
         &self,
         _authorizer: &dyn Authorize,
@@ -197,15 +197,15 @@ pub trait Backend: Send + Sync + 'static {
         &self,
         authorizer: &dyn Authorize,
         key: &ObjectKey,
-        build_command: &MakeCommand<'_>,
-    ) -> Result<IndexDone, OpError>;
+        build_command: &CommandBuilder<'_>,
+    ) -> Result<IndexSuccess, OpError>;
     /// Queries a metadata group. The request is authorized against a configuration that is at least
     /// as new as the one that the group has seen.
     async fn query(
         &self,
         authorizer: &dyn Authorize,
         group: GroupSelector<'_>,
-        build_query: &MakeQuery<'_>,
+        build_query: &QueryBuilder<'_>,
     ) -> Result<IndexResponse, OpError>;
     /// Returns one page of a listing, merged from all metadata groups that hold objects, and the
     /// newest configuration version that any of them has seen.
@@ -230,9 +230,10 @@ pub trait Backend: Send + Sync + 'static {
 }
 
 /// Builds the command for [`Backend::commit`].
-pub type MakeCommand<'a> = dyn Fn(&AuthorizedBucket, CommandId) -> IndexCommand + Send + Sync + 'a;
+pub type CommandBuilder<'a> =
+    dyn Fn(&AuthorizedBucket, CommandId) -> IndexCommand + Send + Sync + 'a;
 /// Builds the query for [`Backend::query`].
-pub type MakeQuery<'a> = dyn Fn(&AuthorizedBucket) -> IndexQuery + Send + Sync + 'a;
+pub type QueryBuilder<'a> = dyn Fn(&AuthorizedBucket) -> IndexQuery + Send + Sync + 'a;
 
 /// The state that the admin API reports on.
 #[derive(Clone, Copy)]
@@ -299,7 +300,7 @@ pub enum OpError {
     ChecksumMismatch(&'static str),
     /// The request needs a higher feature level than the cluster has.
     #[error("{0}")]
-    LevelTooLow(String),
+    InsufficientFeatureLevel(String),
     /// The request is self-contradictory or cannot be satisfied.
     #[error("{0}")]
     Invalid(String),
@@ -315,7 +316,9 @@ impl From<MetadataError> for OpError {
     fn from(error: MetadataError) -> Self {
         match error {
             MetadataError::OutcomeUnknown => Self::OutcomeUnknown,
-            MetadataError::FeatureLevelTooLow { .. } => Self::LevelTooLow(error.to_string()),
+            MetadataError::FeatureLevelTooLow { .. } => {
+                Self::InsufficientFeatureLevel(error.to_string())
+            }
             other => Self::Metadata(other.to_string()),
         }
     }
@@ -368,8 +371,8 @@ impl OpError {
     }
 
     /// Returns the error for a metadata response of the wrong type.
-    pub fn unexpected(request: &str) -> Self {
-        Self::Metadata(format!("unexpected response to {request}"))
+    pub fn unexpected_response(request_name: &str) -> Self {
+        Self::Metadata(format!("unexpected response to {request_name}"))
     }
 }
 

@@ -18,7 +18,7 @@ pub const IMPORT_HEADER: &str = "x-tenfour-import";
 /// while it was being read.
 const ATTEMPTS_MAX: usize = 4;
 /// The first byte of a continuation token.
-const TOKEN_VERSION: u8 = 1;
+const TOKEN_FORMAT_VERSION: u8 = 1;
 
 /// Parameters of one listing page.
 #[derive(Debug, Clone, Default)]
@@ -105,8 +105,8 @@ where
     for _ in 0..ATTEMPTS_MAX {
         let config = backend.config();
         let bucket = access_request.check(&config)?;
-        let (config_version, page) = fetch_page(bucket.id).await?;
-        if config_version <= config.version {
+        let (groups_config_version, page) = fetch_page(bucket.id).await?;
+        if groups_config_version <= config.version {
             return Ok(page);
         }
         let latest_config = backend.refresh_config().await?;
@@ -121,7 +121,7 @@ where
         };
         if access_request.check(&latest_config)?.id == bucket.id
             && is_importing(&config) == is_importing(&latest_config)
-            && config_version <= latest_config.version
+            && groups_config_version <= latest_config.version
         {
             return Ok(page);
         }
@@ -150,7 +150,7 @@ pub async fn check_import_source(
 
 /// Encodes a continuation token for the page that follows `last_key`.
 pub fn encode_token(last_key: &str) -> String {
-    let mut bytes = vec![TOKEN_VERSION];
+    let mut bytes = vec![TOKEN_FORMAT_VERSION];
     bytes.extend_from_slice(last_key.as_bytes());
     URL_SAFE_NO_PAD.encode(bytes)
 }
@@ -159,7 +159,7 @@ pub fn encode_token(last_key: &str) -> String {
 pub fn parse_token(token: &str) -> Option<String> {
     let bytes = URL_SAFE_NO_PAD.decode(token).ok()?;
     match bytes.split_first() {
-        Some((&TOKEN_VERSION, key_bytes)) => String::from_utf8(key_bytes.to_vec()).ok(),
+        Some((&TOKEN_FORMAT_VERSION, key_bytes)) => String::from_utf8(key_bytes.to_vec()).ok(),
         _ => None,
     }
 }

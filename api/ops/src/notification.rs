@@ -163,7 +163,7 @@ impl NotificationRules {
             return Err(RuleError::TooManyRules);
         }
         for (index, rule) in self.0.iter().enumerate() {
-            rule.check()?;
+            rule.validate_rule()?;
             for other in self.0.iter().skip(index + 1) {
                 if rule.id == other.id {
                     return Err(RuleError::DuplicateId);
@@ -186,7 +186,7 @@ impl Rule {
         self.suffix.as_deref().unwrap_or_default()
     }
 
-    fn check(&self) -> Result<(), RuleError> {
+    fn validate_rule(&self) -> Result<(), RuleError> {
         if self.events.is_empty()
             || !self
                 .events

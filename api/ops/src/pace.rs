@@ -33,7 +33,7 @@ pub struct SlowClientGuard {
     idle_timeout: Duration,
     rate_window: Duration,
     min_bytes_per_second: u64,
-    in_grace_period: bool,
+    is_first_window: bool,
     window_wait_time: Duration,
     window_bytes: u64,
     /// Active while other requests are stalled waiting for the memory or connection that this body
@@ -53,7 +53,7 @@ impl SlowClientGuard {
             idle_timeout,
             rate_window,
             min_bytes_per_second: MIN_BYTES_PER_SECOND,
-            in_grace_period: true,
+            is_first_window: true,
             window_wait_time: Duration::ZERO,
             window_bytes: 0,
             shortage: None,
@@ -79,7 +79,7 @@ impl SlowClientGuard {
 
     /// Waits for the client's next data. Returns `None` if the client is too slow.
     pub async fn wait<T>(&mut self, next_data: impl Future<Output = T>) -> Option<T> {
-        if self.is_too_slow() || self.should_evict(Duration::ZERO) {
+        if self.window_ended_too_slow() || self.should_evict(Duration::ZERO) {
             return None;
         }
         let mut next_data = std::pin::pin!(next_data);
@@ -95,11 +95,11 @@ impl SlowClientGuard {
         output
     }
 
-    async fn wait_for_eviction(&self, started_at: Instant) {
+    async fn wait_for_eviction(&self, idle_since: Instant) {
         if self.shortage.is_none() {
             std::future::pending::<()>().await;
         }
-        while !self.should_evict(started_at.elapsed()) {
+        while !self.should_evict(idle_since.elapsed()) {
             tokio::time::sleep(SHORTAGE_POLL_INTERVAL).await;
         }
     }
@@ -123,15 +123,15 @@ impl SlowClientGuard {
 
     /// If the current window has ended, starts the next one. Returns `true` if the ended window's
     /// rate was below the minimum, unless it was the first window.
-    fn is_too_slow(&mut self) -> bool {
+    fn window_ended_too_slow(&mut self) -> bool {
         if self.window_wait_time < self.rate_window {
             return false;
         }
         let is_slow =
             self.window_bytes < bytes_at_rate(self.window_wait_time, self.min_bytes_per_second);
-        let in_grace_period = std::mem::replace(&mut self.in_grace_period, false);
+        let was_first_window = std::mem::replace(&mut self.is_first_window, false);
         (self.window_wait_time, self.window_bytes) = (Duration::ZERO, 0);
-        is_slow && !in_grace_period
+        is_slow && !was_first_window
     }
 }
 
@@ -155,11 +155,15 @@ impl Shortage {
         self.stalled_waiters.load(Ordering::Relaxed) > 0
     }
 
-    /// Awaits `acquire`. If that takes longer than `max_wait`, signals a shortage until `acquire`
+    /// Awaits `acquire`. If that takes longer than `stall_threshold`, signals a shortage until `acquire`
     /// completes.
-    pub async fn track_wait<T>(&self, max_wait: Duration, acquire: impl Future<Output = T>) -> T {
+    pub async fn track_wait<T>(
+        &self,
+        stall_threshold: Duration,
+        acquire: impl Future<Output = T>,
+    ) -> T {
         let mut acquire = pin!(acquire);
-        if let Ok(output) = timeout(max_wait, acquire.as_mut()).await {
+        if let Ok(output) = timeout(stall_threshold, acquire.as_mut()).await {
             return output;
         }
         self.stalled_waiters.fetch_add(1, Ordering::Relaxed);
@@ -216,7 +220,7 @@ mod tests {
             stalled_waiters: Arc::new(AtomicUsize::new(1)),
         };
         let grace_period = SHORTAGE_GRACE_PERIOD.scaled();
-        let typical_link_bytes = bytes_at_rate(grace_period, 100 << 10);
+        let bytes_at_100_kib_per_second = bytes_at_rate(grace_period, 100 << 10);
         assert!(
             make_guard(grace_period, 100_000, active_shortage.clone()).should_evict(Duration::ZERO)
         );
@@ -224,8 +228,12 @@ mod tests {
             !make_guard(grace_period / 2, 0, active_shortage.clone()).should_evict(Duration::ZERO)
         );
         assert!(
-            !make_guard(grace_period, typical_link_bytes, active_shortage.clone())
-                .should_evict(Duration::ZERO)
+            !make_guard(
+                grace_period,
+                bytes_at_100_kib_per_second,
+                active_shortage.clone()
+            )
+            .should_evict(Duration::ZERO)
         );
         assert!(make_guard(Duration::ZERO, 1 << 30, active_shortage).should_evict(grace_period));
         assert!(!make_guard(grace_period, 100_000, Shortage::default()).should_evict(grace_period));
@@ -236,23 +244,23 @@ mod tests {
         let make_guard = |bytes| SlowClientGuard {
             window_wait_time: OBJECT_RATE_WINDOW * 2,
             window_bytes: bytes,
-            in_grace_period: false,
+            is_first_window: false,
             ..SlowClientGuard::for_object()
         };
-        assert!(!make_guard(8 * 120 * 1024).is_too_slow());
-        assert!(make_guard(100_000).is_too_slow());
+        assert!(!make_guard(8 * 120 * 1024).window_ended_too_slow());
+        assert!(make_guard(100_000).window_ended_too_slow());
     }
 
     #[tokio::test]
     async fn long_wait_signals_shortage() {
         let shortage = Shortage::default();
-        let mut recent_waiter =
+        let mut unstalled_waiter =
             pin!(shortage.track_wait(Duration::from_secs(600), std::future::pending::<()>()));
         let mut stalled_waiter =
             Box::pin(shortage.track_wait(Duration::ZERO, std::future::pending::<()>()));
         while !shortage.is_active() {
             assert!(
-                futures::poll!(recent_waiter.as_mut()).is_pending()
+                futures::poll!(unstalled_waiter.as_mut()).is_pending()
                     && futures::poll!(stalled_waiter.as_mut()).is_pending()
             );
             tokio::time::sleep(Duration::from_millis(1)).await;

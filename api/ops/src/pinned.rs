@@ -27,7 +27,7 @@ const CONCURRENT_LOOKUPS_MAX: usize = 16;
 
 pub struct PinnedVersion {
     /// The request that opened the version, without the object's attributes.
-    access: AccessRequest,
+    access_request: AccessRequest,
     pub bucket_id: BucketId,
     pub key: ObjectKey,
     pub manifest: Arc<Manifest>,
@@ -59,12 +59,12 @@ impl PinnedVersion {
         looked_up_at: Instant,
     ) -> Result<Self, OpError> {
         let access = access.clone().with_request_context(None);
-        let access_with_attributes = access.with_object(Some(object.attributes.clone()));
+        let access_with_attributes = access.with_object_attributes(Some(object.attributes.clone()));
         let bucket_id = access_with_attributes.check(&backend.config())?.id;
         let keeps_data_key = !needs_customer_key(&object.attributes);
         let body = object.body.into_pinned(keeps_data_key);
         Ok(Self {
-            access,
+            access_request: access,
             bucket_id,
             key,
             manifest: object.manifest,
@@ -78,7 +78,7 @@ impl PinnedVersion {
     }
 
     pub fn access(&self) -> &AccessRequest {
-        &self.access
+        &self.access_request
     }
 
     pub fn needs_customer_key(&self) -> bool {
@@ -100,12 +100,12 @@ impl PinnedVersion {
     pub fn is_allowed(&self, backend: &dyn Backend) -> bool {
         let attributes = self.attributes.lock().clone();
         if self.are_attributes_uncertain.load(Ordering::Relaxed) {
-            let mut bare_attributes = attributes.clone();
-            bare_attributes.tags.clear();
-            if let Some(access) = &mut bare_attributes.access {
-                access.grants = None;
+            let mut attributes_without_tags_or_grants = attributes.clone();
+            attributes_without_tags_or_grants.tags.clear();
+            if let Some(object_acl) = &mut attributes_without_tags_or_grants.access {
+                object_acl.grants = None;
             }
-            if !self.is_allowed_with(backend, bare_attributes) {
+            if !self.is_allowed_with(backend, attributes_without_tags_or_grants) {
                 return false;
             }
         }
@@ -114,7 +114,7 @@ impl PinnedVersion {
 
     fn is_allowed_with(&self, backend: &dyn Backend, attributes: Attributes) -> bool {
         let encryption = attributes.encryption.clone();
-        let access = self.access.with_object(Some(attributes));
+        let access = self.access_request.with_object_attributes(Some(attributes));
         // Compare the ids, because the bucket may have been deleted and recreated under the same
         // name.
         access
@@ -125,14 +125,15 @@ impl PinnedVersion {
 
     /// Whether authorization depends on the version's tags or ACL, and their last successful lookup
     /// started before `since`.
-    pub fn needs_lookup(&self, config: &Config, since: Instant) -> bool {
+    pub fn needs_attribute_refresh(&self, config: &Config, since: Instant) -> bool {
         let looked_up_at = *self.looked_up_at.lock();
-        looked_up_at.is_some_and(|time| time < since) && self.access.depends_on_object(config)
+        looked_up_at.is_some_and(|time| time < since)
+            && self.access_request.needs_object_lookup(config)
     }
 
     /// Looks up the version's tags and ACL again, and updates the cached attributes.
     pub async fn refresh_attributes(&self, backend: &dyn Backend) -> Result<(), ReadError> {
-        let (authorizer, started_at) = (LookupAuthorizer(&self.access), Instant::now());
+        let (authorizer, started_at) = (LookupAuthorizer(&self.access_request), Instant::now());
         let version = Some(self.version_id.map_or(VersionRef::Null, VersionRef::Id));
         let lookup = backend.get(&authorizer, &self.key, version, ReadRange::Head);
         match lookup.await {
@@ -142,7 +143,7 @@ impl PinnedVersion {
             Ok(_)
             | Err(
                 ReadError::NoSuchKey | ReadError::NoSuchVersion | ReadError::DeleteMarker { .. },
-            ) => self.mark_gone(started_at),
+            ) => self.mark_deleted(started_at),
             Err(error) => return Err(error),
         }
         Ok(())
@@ -169,12 +170,12 @@ impl PinnedVersion {
         }
     }
 
-    fn mark_gone(&self, started_at: Instant) {
+    fn mark_deleted(&self, lookup_started_at: Instant) {
         let mut looked_up_at = self.looked_up_at.lock();
         let age_max = FINAL_ATTRIBUTES_AGE_MAX.scaled();
         if looked_up_at
             .take()
-            .is_some_and(|time| time + age_max < started_at)
+            .is_some_and(|time| time + age_max < lookup_started_at)
         {
             self.are_attributes_uncertain.store(true, Ordering::Relaxed);
         }
@@ -190,7 +191,7 @@ impl PinnedVersion {
             let message = "A handle reads byte ranges, not parts.";
             return Err(OpError::Invalid(message.to_owned()));
         }
-        let requested_range = if request.range_applies(&self.manifest) {
+        let requested_range = if request.if_range_matches(&self.manifest) {
             request.range
         } else {
             ReadRange::All
@@ -212,11 +213,20 @@ impl PinnedVersion {
         let customer_key = request.customer_key.as_ref();
         if customer_key.is_some() || needs_customer_key(&object.attributes) {
             let scope = ReadScope::Bytes;
-            unlock(backend, &self.access, &mut object, customer_key, scope).await?;
+            unlock(
+                backend,
+                &self.access_request,
+                &mut object,
+                customer_key,
+                scope,
+            )
+            .await?;
         }
-        Ok(if request.is_not_modified(&self.manifest)? {
+        Ok(if request.check_not_modified(&self.manifest)? {
             let metadata = ObjectMetadata::from_open_object(object);
-            ReadOutcome::NotModified(metadata.filter_for_requester(&self.access, &backend.config()))
+            ReadOutcome::NotModified(
+                metadata.filter_for_requester(&self.access_request, &backend.config()),
+            )
         } else {
             ReadOutcome::Open(requested_range, object)
         })
@@ -224,9 +234,12 @@ impl PinnedVersion {
 }
 
 /// Refreshes the tags and ACLs of pinned versions, in batches where possible. All of them must
-/// belong to the same requester. If a version's lookup fails, [`PinnedVersion::needs_lookup`]
+/// belong to the same requester. If a version's lookup fails, [`PinnedVersion::needs_attribute_refresh`]
 /// remains true for it.
-pub async fn refresh_attributes_of(backend: &dyn Backend, mut versions: Vec<&PinnedVersion>) {
+pub async fn refresh_attributes_in_batches(
+    backend: &dyn Backend,
+    mut versions: Vec<&PinnedVersion>,
+) {
     versions.sort_by_key(|version| version.bucket_id);
     let mut batches: Vec<&[&PinnedVersion]> = Vec::new();
     for bucket_versions in versions.chunk_by(|left, right| left.bucket_id == right.bucket_id) {
@@ -234,7 +247,7 @@ pub async fn refresh_attributes_of(backend: &dyn Backend, mut versions: Vec<&Pin
     }
     let mut single_lookups: Vec<&PinnedVersion> = Vec::new();
     for batch in batches {
-        let (authorizer, started_at) = (LookupAuthorizer(&batch[0].access), Instant::now());
+        let (authorizer, started_at) = (LookupAuthorizer(&batch[0].access_request), Instant::now());
         let mut reads = Vec::with_capacity(batch.len());
         for version in batch {
             reads.push((&version.key, ReadRange::Head));

@@ -1,7 +1,7 @@
 //! Scans all stored policies for statements that can never apply, or that would stop applying if a
 //! principal were renamed.
 
-use crate::requester::{StoredPolicy, directory};
+use crate::requester::{StoredPolicy, iam_directory};
 use tenfour_access::policy::Finding;
 use tenfour_access::{Policy, PolicyError};
 use tenfour_metadata_client::api::Config;
@@ -9,7 +9,7 @@ use tenfour_metadata_client::api::Config;
 /// Returns the problems found in bucket, inline, managed and trust policies, each with a label that
 /// identifies the policy.
 pub fn findings(config: &Config) -> Vec<(String, Finding)> {
-    let directory = directory(config);
+    let directory = iam_directory(config);
     let mut policy_findings = Vec::new();
     for bucket in config.buckets.values() {
         let settings = config.bucket_settings(bucket.id);
@@ -44,7 +44,7 @@ pub fn find_unbound_deny(config: &Config, arn: &str) -> Option<String> {
     bucket
         .map(|bucket| format!("policy of bucket {}", bucket.name))
         .or_else(|| {
-            let directory = directory(config);
+            let directory = iam_directory(config);
             let role = directory
                 .roles()
                 .find(|role| role.trust_ids.is_empty() && has_unbound_deny(role.trust_policy()))?;

@@ -127,10 +127,10 @@ impl ReadRequest {
         match open(backend, access_request, key, self.version, requested_range).await {
             Ok(mut object) => {
                 unlock(backend, access_request, &mut object, customer_key, scope).await?;
-                if self.is_not_modified(&object.manifest)? {
+                if self.check_not_modified(&object.manifest)? {
                     return Ok(not_modified_outcome(object));
                 }
-                if self.range_applies(&object.manifest) {
+                if self.if_range_matches(&object.manifest) {
                     return Ok(ReadOutcome::Open(self.range, object));
                 }
             }
@@ -145,10 +145,10 @@ impl ReadRequest {
                     ReadScope::Metadata,
                 )
                 .await?;
-                if self.is_not_modified(&head_object.manifest)? {
+                if self.check_not_modified(&head_object.manifest)? {
                     return Ok(not_modified_outcome(head_object));
                 }
-                if self.range_applies(&head_object.manifest) {
+                if self.if_range_matches(&head_object.manifest) {
                     return Err(error.into());
                 }
             }
@@ -156,20 +156,20 @@ impl ReadRequest {
         }
         let mut object = open(backend, access_request, key, self.version, fallback_range).await?;
         unlock(backend, access_request, &mut object, customer_key, scope).await?;
-        if self.is_not_modified(&object.manifest)? {
+        if self.check_not_modified(&object.manifest)? {
             return Ok(not_modified_outcome(object));
         }
         Ok(ReadOutcome::Open(ReadRange::All, object))
     }
 
     /// Whether `If-Range` is absent or matches the object.
-    pub(super) fn range_applies(&self, manifest: &Manifest) -> bool {
+    pub(super) fn if_range_matches(&self, manifest: &Manifest) -> bool {
         self.if_range
             .as_ref()
             .is_none_or(|if_range| if_range.matches(manifest))
     }
 
-    pub(super) fn is_not_modified(&self, manifest: &Manifest) -> Result<bool, OpError> {
+    pub(super) fn check_not_modified(&self, manifest: &Manifest) -> Result<bool, OpError> {
         match self.conditions.evaluate(manifest) {
             PreconditionOutcome::Satisfied => Ok(false),
             PreconditionOutcome::NotModified => Ok(true),
@@ -187,13 +187,14 @@ pub async fn open(
     version: Option<VersionRef>,
     range: ReadRange,
 ) -> Result<OpenObject, ReadError> {
-    let mut access_request = with_object_state(backend, access_request, key, version).await?;
+    let mut access_request =
+        with_object_attributes_if_needed(backend, access_request, key, version).await?;
     let mut result = backend.get(&*access_request, key, version, range).await;
     // The bucket's or requester's policies may have changed during the read. If the decision now
     // depends on the object's attributes, look them up and retry.
-    if result.is_err() && access_request.depends_on_object(&backend.config()) {
+    if result.is_err() && access_request.needs_object_lookup(&backend.config()) {
         access_request = Cow::Owned(
-            with_object_state(backend, &access_request, key, version)
+            with_object_attributes_if_needed(backend, &access_request, key, version)
                 .await?
                 .into_owned(),
         );
@@ -210,7 +211,7 @@ pub async fn open(
     // attributes.
     if access_request.is_stale_for(&object.attributes) {
         access_request
-            .with_object(Some(object.attributes.clone()))
+            .with_object_attributes(Some(object.attributes.clone()))
             .check(&backend.config())?;
     }
     Ok(object)
@@ -228,12 +229,13 @@ pub async fn authorize_before_body(
         access_request.resolve_bucket(backend).await?;
         return Ok(access_request);
     };
-    let mut access_request = with_object_state(backend, &access_request, key, version)
-        .await?
-        .into_owned();
+    let mut access_request =
+        with_object_attributes_if_needed(backend, &access_request, key, version)
+            .await?
+            .into_owned();
     let mut result = access_request.resolve_bucket(backend).await;
-    if result.is_err() && access_request.depends_on_object(&backend.config()) {
-        access_request = with_object_state(backend, &access_request, key, version)
+    if result.is_err() && access_request.needs_object_lookup(&backend.config()) {
+        access_request = with_object_attributes_if_needed(backend, &access_request, key, version)
             .await?
             .into_owned();
         result = access_request.resolve_bucket(backend).await;
@@ -243,7 +245,7 @@ pub async fn authorize_before_body(
 
 /// Adds the permission that a conditional write or delete needs. `If-Match` reveals the object's
 /// ETag, so it requires `s3:GetObject`.
-pub async fn with_conditional_access(
+pub async fn with_precondition_permission(
     backend: &dyn Backend,
     access_request: &AccessRequest,
     key: &ObjectKey,
@@ -264,8 +266,9 @@ pub async fn with_conditional_access(
     .await?;
     // The request is authorized again at commit time, when the object cannot be looked up. By then,
     // a new policy may depend on the object's tags, so attach the object's attributes now.
-    Ok(access_request
-        .with_prerequisite(read_request.with_object(read_request.object_attributes().cloned())))
+    Ok(access_request.with_prerequisite(
+        read_request.with_object_attributes(read_request.object_attributes().cloned()),
+    ))
 }
 
 fn access_denied_error() -> ReadError {
@@ -273,13 +276,13 @@ fn access_denied_error() -> ReadError {
 }
 
 /// Attaches the object's attributes to the request if the decision depends on them.
-pub(super) async fn with_object_state<'a>(
+pub(super) async fn with_object_attributes_if_needed<'a>(
     backend: &dyn Backend,
     access_request: &'a AccessRequest,
     key: &ObjectKey,
     version: Option<VersionRef>,
 ) -> Result<Cow<'a, AccessRequest>, ReadError> {
-    if !access_request.depends_on_object(&backend.config()) {
+    if !access_request.needs_object_lookup(&backend.config()) {
         return Ok(Cow::Borrowed(access_request));
     }
     let attributes = match backend
@@ -297,7 +300,9 @@ pub(super) async fn with_object_state<'a>(
         }
         Err(error) => return Err(error),
     };
-    Ok(Cow::Owned(access_request.with_object(attributes)))
+    Ok(Cow::Owned(
+        access_request.with_object_attributes(attributes),
+    ))
 }
 
 /// Whether `error` must be replaced with `AccessDenied`: it says that a key or version is missing,
@@ -358,7 +363,7 @@ pub async fn list_parts(
     backend: &dyn Backend,
     access_request: &AccessRequest,
     key: &ObjectKey,
-    (version, version_id): (CommandId, VersionId),
+    (manifest_version, version_id): (CommandId, VersionId),
     part_number_marker: u32,
     limit: u32,
 ) -> Result<PartPage, OpError> {
@@ -367,7 +372,7 @@ pub async fn list_parts(
         IndexQuery::ObjectParts {
             bucket,
             key,
-            version,
+            version: manifest_version,
             id: version_id,
             after: part_number_marker,
             limit,
@@ -378,6 +383,6 @@ pub async fn list_parts(
         .await?
     {
         IndexResponse::ObjectParts(page) => page.ok_or(OpError::NoSuchKey),
-        _ => Err(OpError::unexpected("ObjectParts")),
+        _ => Err(OpError::unexpected_response("ObjectParts")),
     }
 }

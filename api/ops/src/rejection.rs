@@ -22,7 +22,7 @@ const MESSAGE_BYTES_MAX: usize = 1024;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rejection {
     code: Cow<'static, str>,
-    status: Option<u16>,
+    status_override: Option<u16>,
     message: Cow<'static, str>,
     headers: Vec<(&'static str, String)>,
     retry: Retry,
@@ -39,7 +39,7 @@ impl Rejection {
         }
         Self {
             code,
-            status: None,
+            status_override: None,
             message,
             headers: Vec::new(),
             retry: Retry::Never,
@@ -57,7 +57,7 @@ impl Rejection {
     }
     /// Returns the HTTP status, or `None` to use S3's standard status for the error code.
     pub fn status(&self) -> Option<u16> {
-        self.status
+        self.status_override
     }
     /// Returns extra HTTP response headers.
     pub fn headers(&self) -> &[(&'static str, String)] {
@@ -71,7 +71,7 @@ impl Rejection {
     /// Overrides the HTTP status.
     pub fn with_status(self, status: u16) -> Self {
         Self {
-            status: Some(status),
+            status_override: Some(status),
             ..self
         }
     }
@@ -139,8 +139,8 @@ fn no_such_version() -> Rejection {
     rejection("NoSuchVersion", "The specified version does not exist.")
 }
 
-fn delete_marker_error(id: VersionId, modified_ms: u64, has_version_id: bool) -> Rejection {
-    let error = if has_version_id {
+fn delete_marker_error(id: VersionId, modified_ms: u64, request_has_version_id: bool) -> Rejection {
+    let error = if request_has_version_id {
         let message = "The specified method is not allowed against this resource: the version is a delete \
              marker.";
         rejection("MethodNotAllowed", message)
@@ -189,7 +189,9 @@ impl From<KeyError> for Rejection {
                 400,
                 format!("Key '{key_id}' is disabled."),
             ),
-            KeyError::Denied(_) => rejection("AccessDenied", format!("Access Denied: {error}")),
+            KeyError::DeniedByService(_) => {
+                rejection("AccessDenied", format!("Access Denied: {error}"))
+            }
             KeyError::Unavailable(_) => service_unavailable_error(&error.to_string()),
             KeyError::WrongCustomerKey => {
                 let message = "Access Denied: Requests specifying Server Side Encryption with Customer \
@@ -215,7 +217,9 @@ impl From<AccessError> for Rejection {
             AccessError::NoSuchBucket => {
                 rejection("NoSuchBucket", "The specified bucket does not exist")
             }
-            AccessError::ImportSource(_) => service_unavailable_error(&error.to_string()),
+            AccessError::ImportSourceUnavailable(_) => {
+                service_unavailable_error(&error.to_string())
+            }
             AccessError::QuotaExceeded(reason) => {
                 rejection_with_status("QuotaExceeded", 403, reason)
             }
@@ -267,7 +271,7 @@ impl From<WriteError> for Rejection {
             WriteError::NoSuchKey => no_such_key(),
             WriteError::NoSuchUpload => no_such_upload(),
             WriteError::Locked => object_locked(),
-            WriteError::LevelTooLow(reason) => rejection("NotImplemented", reason),
+            WriteError::InsufficientFeatureLevel(reason) => rejection("NotImplemented", reason),
             WriteError::TooLarge => {
                 let message = "Your proposed upload exceeds the maximum allowed size for a single PUT. Use \
                      a multipart upload.";
@@ -330,7 +334,7 @@ impl From<ClusterRejection> for Rejection {
                 rejection("BucketAlreadyOwnedByYou", message)
             }
             ClusterRejection::NoSuchBucket => AccessError::NoSuchBucket.into(),
-            ClusterRejection::NotClosing => OpError::BucketClosing.into(),
+            ClusterRejection::DeletionAttemptSuperseded => OpError::BucketClosing.into(),
             ClusterRejection::BucketNotEmpty => bucket_not_empty(),
             ClusterRejection::TooManyBuckets => rejection(
                 "TooManyBuckets",
@@ -411,7 +415,7 @@ impl From<OpError> for Rejection {
             ),
             OpError::ChecksumMismatch(kind) => SourceError::ChecksumMismatch(kind).into(),
             OpError::Invalid(reason) => rejection("InvalidRequest", reason),
-            OpError::LevelTooLow(reason) => rejection("NotImplemented", reason),
+            OpError::InsufficientFeatureLevel(reason) => rejection("NotImplemented", reason),
             OpError::Metadata(reason) => {
                 service_unavailable_error(&format!("The metadata service is unavailable: {reason}"))
             }
@@ -427,7 +431,7 @@ mod tests {
     #[test]
     fn kms_denial_maps_to_access_denied() {
         assert_eq!(
-            Rejection::from(KeyError::Denied("no grant".into())).code(),
+            Rejection::from(KeyError::DeniedByService("no grant".into())).code(),
             "AccessDenied"
         );
     }

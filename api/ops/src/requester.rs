@@ -19,7 +19,7 @@ pub use probe::Probe;
 pub use stored_policy::{POLICY_DOCUMENT, StoredPolicy};
 pub use trail::{AuditTrail, Entry, Verdict};
 
-use crate::condition_keys::ConditionValue;
+use crate::condition_keys::ConditionKeyValue;
 use crate::dates::iso_date;
 use crate::now_ms;
 use crate::sessions;
@@ -48,7 +48,7 @@ pub struct Requester {
     session: Option<Arc<Session>>,
     /// Condition keys that apply to all of this requester's authorization decisions. These override
     /// keys derived from the request's headers.
-    condition_values: Vec<Arc<[ConditionValue]>>,
+    condition_values: Vec<Arc<[ConditionKeyValue]>>,
 }
 
 /// A request's connection details and audit trail.
@@ -109,7 +109,7 @@ impl RequestContext {
     }
 
     /// Returns the first authorization decision made for the request, if any.
-    pub fn verdict(&self) -> Option<Verdict> {
+    pub fn first_verdict(&self) -> Option<Verdict> {
         self.trail.first().map(|entry| entry.verdict)
     }
 
@@ -136,7 +136,7 @@ impl RequestContext {
 /// Returns the IAM directory (users, groups, roles and their policies) for `config`. It is built
 /// incrementally, by applying the changed users and IAM documents to the directory of an earlier
 /// configuration.
-pub fn directory(config: &Config) -> Arc<Directory> {
+pub fn iam_directory(config: &Config) -> Arc<Directory> {
     config.derive(|previous_directory: &Arc<Directory>, previous_config| {
         let changed_keys = previous_config.users.diff(&config.users);
         let mut changed_keys = changed_keys
@@ -167,7 +167,7 @@ fn to_credential(user: &User) -> Credential<'_> {
 
 /// Returns the root user, which owns all buckets that have no other owner.
 pub fn root_user(config: &Config) -> Option<&User> {
-    directory(config)
+    iam_directory(config)
         .root_keys()
         .find_map(|key| config.users.get(key.access_key))
 }
@@ -184,7 +184,7 @@ static ANONYMOUS: LazyLock<Arc<Identity>> = LazyLock::new(|| {
 
 /// An action and its resource.
 #[derive(Clone, Copy)]
-struct AccessQuery<'a> {
+struct ActionOnResource<'a> {
     action: &'a str,
     resource: &'a str,
 }
@@ -221,7 +221,7 @@ impl Requester {
     }
 
     /// Adds condition keys that come from the connection or the body.
-    pub fn with_condition_keys(mut self, values: Vec<ConditionValue>) -> Self {
+    pub fn with_condition_keys(mut self, values: Vec<ConditionKeyValue>) -> Self {
         self.condition_values.push(values.into());
         self
     }
@@ -269,9 +269,9 @@ impl Requester {
         if self.is_anonymous() {
             return Ok(ANONYMOUS.clone());
         }
-        let directory = directory(config);
+        let directory = iam_directory(config);
         let identity = match &self.session {
-            Some(session) if sessions::is_valid(config, session, &self.secret_key) => {
+            Some(session) if sessions::is_session_valid(config, session, &self.secret_key) => {
                 directory.identity_for_session(session)
             }
             Some(_) => None,
@@ -303,14 +303,14 @@ impl Requester {
     ) -> Result<Arc<Identity>, AccessError> {
         let identity = self.identity(config)?;
         let policies = ApplicablePolicies {
-            is_owner: identity.owner.is_some(),
+            is_bucket_owner: identity.owner.is_some(),
             ..identity_policies(&identity)
         };
         let build_context = || Arc::new(self.condition_context(config, &identity));
         let is_allowed = self.decide(
             &policies,
             &identity,
-            AccessQuery { action, resource },
+            ActionOnResource { action, resource },
             build_context,
         );
         if is_allowed {
@@ -323,7 +323,7 @@ impl Requester {
     /// Authorizes the use of an encryption key, or of a remote S3 store. Only policies can allow
     /// this; bucket ownership grants no access. Only denials are audited, so that an allowed
     /// request is logged under its S3 action.
-    pub fn authorize_use(
+    pub fn authorize_key_or_remote_use(
         &self,
         config: &Config,
         action: &str,
@@ -332,7 +332,7 @@ impl Requester {
         let identity = self.identity(config)?;
         let unaudited_requester = self.unaudited();
         let build_context = || Arc::new(self.condition_context(config, &identity));
-        let query = AccessQuery {
+        let query = ActionOnResource {
             action,
             resource: arn,
         };
@@ -346,7 +346,7 @@ impl Requester {
         }
         let verdict = unaudited_requester
             .request_context
-            .and_then(|request_context| request_context.verdict());
+            .and_then(|request_context| request_context.first_verdict());
         if let Some((request_context, verdict)) = self.request_context.as_ref().zip(verdict) {
             request_context.record_verdict(verdict);
         }
@@ -359,7 +359,7 @@ impl Requester {
         &self,
         policies: &ApplicablePolicies<'_>,
         identity: &Identity,
-        AccessQuery { action, resource }: AccessQuery<'_>,
+        ActionOnResource { action, resource }: ActionOnResource<'_>,
         build_context: impl FnOnce() -> Arc<Context>,
     ) -> bool {
         static EMPTY_CONTEXT: LazyLock<Arc<Context>> = LazyLock::new(Arc::default);
@@ -382,17 +382,17 @@ impl Requester {
                 context: &context,
             },
         );
-        self.record_decision(identity, AccessQuery { action, resource }, decision)
+        self.record_decision(identity, ActionOnResource { action, resource }, decision)
     }
 
     fn record_decision(
         &self,
         identity: &Identity,
-        query: AccessQuery<'_>,
+        query: ActionOnResource<'_>,
         decision: Decision,
     ) -> bool {
         let is_allowed = decision.is_allowed;
-        let AccessQuery { action, resource } = query;
+        let ActionOnResource { action, resource } = query;
         if let Some(request_context) = self
             .request_context
             .as_ref()
@@ -418,7 +418,7 @@ impl Requester {
                 .iter()
                 .for_each(|(key, value)| context.add(key, value.clone()));
         }
-        for (name, value) in directory(config)
+        for (name, value) in iam_directory(config)
             .principal_tags(&identity.principal)
             .into_iter()
             .flatten()
@@ -459,7 +459,7 @@ fn base_context() -> Context {
     context
 }
 
-fn overwrite_condition_keys(context: &mut Context, values: &[ConditionValue]) {
+fn overwrite_condition_keys(context: &mut Context, values: &[ConditionKeyValue]) {
     values.iter().for_each(|(key, _)| context.remove(key));
     values
         .iter()

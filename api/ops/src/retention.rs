@@ -103,7 +103,7 @@ pub async fn set_retention(
         || amend::change_attributes(backend, &access_request, key, version, change.clone());
     match try_change().await {
         Err(OpError::Locked)
-            if wait_if_just_expired(backend, &access_request, key, version).await =>
+            if wait_if_retention_just_expired(backend, &access_request, key, version).await =>
         {
             try_change().await.map(drop)
         }
@@ -114,7 +114,7 @@ pub async fn set_retention(
 /// Returns whether to retry a request that failed with `Locked`. Retention is enforced by cluster
 /// time, which lags behind the local clock. If the version's retention has expired by the local
 /// clock, waits for the cluster time to catch up, and returns `true` if it does.
-pub(super) async fn wait_if_just_expired(
+pub(super) async fn wait_if_retention_just_expired(
     backend: &dyn Backend,
     access_request: &AccessRequest,
     key: &ObjectKey,

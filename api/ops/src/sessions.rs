@@ -86,7 +86,7 @@ pub fn new_key_document(secret: [u8; 32]) -> String {
 
 /// Returns the keyring, or `None` if no session has ever been issued.
 pub fn session_keyring(config: &Config) -> Option<Arc<SessionKeyring>> {
-    let keyring = config.memo.get_or_init(|| {
+    let keyring = config.version_cache.get_or_init(|| {
         let text = config.identities.documents.get(KEY_DOCUMENT)?;
         let document: KeyDocument = serde_json::from_str(text).ok()?;
         let secret: [u8; 32] = hex::decode(document.secret).ok()?.try_into().ok()?;
@@ -96,7 +96,7 @@ pub fn session_keyring(config: &Config) -> Option<Arc<SessionKeyring>> {
 }
 
 /// Whether `access_key` has the prefix of a session's access key.
-pub fn is_session_key(access_key: &str) -> bool {
+pub fn is_session_access_key(access_key: &str) -> bool {
     access_key.starts_with(ACCESS_KEY_PREFIX)
 }
 
@@ -139,7 +139,7 @@ pub fn verify_token(
 
 /// Whether a session is still valid: neither the cluster's session secret nor the issuing user's
 /// secret key has changed. `secret_key` is the key that signed the request.
-pub fn is_valid(config: &Config, session: &Session, secret_key: &str) -> bool {
+pub fn is_session_valid(config: &Config, session: &Session, secret_key: &str) -> bool {
     let Some(keyring) = session_keyring(config)
         .filter(|keyring| keyring.secret_key(&session.access_key) == secret_key)
     else {
@@ -157,7 +157,7 @@ pub fn is_valid(config: &Config, session: &Session, secret_key: &str) -> bool {
         } => config
             .users
             .get(access_key)
-            .is_some_and(|user| keyring.digest(&user.secret_key) == *secret_digest),
+            .is_some_and(|user| keyring.digest_user_secret(&user.secret_key) == *secret_digest),
         SessionSubject::Role { .. } => true,
     }
 }
@@ -174,7 +174,7 @@ impl SessionKeyring {
 
     /// Returns a keyed digest of a user's secret key. Sessions store the digest, so that changing
     /// the secret key revokes them.
-    pub fn digest(&self, secret_key: &str) -> String {
+    pub fn digest_user_secret(&self, secret_key: &str) -> String {
         let hash = blake3::keyed_hash(&self.digest_key, secret_key.as_bytes());
         URL_SAFE_NO_PAD.encode(&hash.as_bytes()[..DIGEST_BYTES])
     }
@@ -274,11 +274,11 @@ mod tests {
     use tenfour_metadata_client::api::cluster::Identities;
     use tenfour_types::ConfigVersion;
 
-    fn config(version: u64, secret: u8) -> Config {
+    fn config(version: u64, secret_byte: u8) -> Config {
         let mut identities = Identities::default();
         identities
             .documents
-            .insert(KEY_DOCUMENT.into(), new_key_document([secret; 32]));
+            .insert(KEY_DOCUMENT.into(), new_key_document([secret_byte; 32]));
         Config {
             version: ConfigVersion(version),
             identities: Arc::new(identities),
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn new_secret_revokes_old_tokens_and_newer_tokens_are_retryable() {
+    fn new_secret_revokes_old_tokens_and_stale_gateway_reports_newer_config() {
         let (old_config, new_config) = (config(7, 1), config(8, 2));
         let token_for = |config: &Config| {
             session_keyring(config)
@@ -420,7 +420,7 @@ mod tests {
         let keyring = session_keyring(&config).unwrap();
         let subject = SessionSubject::User {
             access_key: "alice".into(),
-            secret_digest: keyring.digest("leaked"),
+            secret_digest: keyring.digest_user_secret("leaked"),
         };
         let (session, session_secret_key) = (
             Session {
@@ -438,13 +438,13 @@ mod tests {
                 root: false,
             };
             config.users.insert("alice".into(), user);
-            super::is_valid(&config, &session, &session_secret_key)
+            super::is_session_valid(&config, &session, &session_secret_key)
         };
         assert!(is_valid_with_user_secret("leaked"));
         assert!(!is_valid_with_user_secret("renewed"));
         config.users.remove("alice");
         assert!(
-            !super::is_valid(&config, &session, &session_secret_key),
+            !super::is_session_valid(&config, &session, &session_secret_key),
             "the user was removed"
         );
     }

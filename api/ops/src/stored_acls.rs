@@ -100,12 +100,12 @@ pub fn assign_owner(
     settings: &BucketSettings,
     writer: Option<&str>,
 ) {
-    let stored_acl = attributes.access.take().unwrap_or_default();
+    let requested_acl = attributes.access.take().unwrap_or_default();
     if are_enabled(settings) {
-        let owner = stored_acl.owner.or_else(|| writer.map(str::to_owned));
+        let owner = requested_acl.owner.or_else(|| writer.map(str::to_owned));
         attributes.set_access(
             owner.filter(|owner| *owner != bucket.owner),
-            stored_acl.grants,
+            requested_acl.grants,
         );
     }
 }

@@ -12,7 +12,7 @@ use tenfour_encryption::DataKey;
 use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_metadata_client::api::index::{EventKind, EventNotification, NewVersion};
 use tenfour_metadata_client::api::{Bucket, Config, Precondition};
-use tenfour_types::direct::{self, Chunk, ClientAccess, DigestKind};
+use tenfour_types::direct::{self, Chunk, DigestKind, DirectReadSupport};
 use tenfour_types::{
     Attributes, BucketName, Checksum, CommandId, ETag, Headers, LeaseId, Manifest, ObjectKey,
     Retention, UploadId, VersionId, Versioning,
@@ -50,7 +50,7 @@ pub trait Authorize: Send + Sync {
 #[derive(Clone, Debug, Default)]
 pub struct EventOrigin {
     /// The access key; empty for the cluster's internal requests.
-    pub user: String,
+    pub access_key: String,
     /// The client's address.
     pub address: String,
     pub request_id: String,
@@ -68,7 +68,7 @@ pub struct AuthorizedBucket {
     event_origin: Option<Arc<EventOrigin>>,
     /// Canonical id of the user who will own the objects that the request writes. Set only if the
     /// bucket has ACLs enabled.
-    pub writer: Option<Arc<str>>,
+    pub writer_id: Option<Arc<str>>,
 }
 
 impl Deref for AuthorizedBucket {
@@ -87,14 +87,14 @@ impl AuthorizedBucket {
             bucket,
             settings,
             event_origin: None,
-            writer: None,
+            writer_id: None,
         }
     }
 
     /// Fills in `writer` if the bucket has ACLs enabled, and `event_origin` if it has a
     /// notification configuration.
     pub fn for_request(mut self, authorizer: &dyn Authorize, config: &Config) -> Self {
-        self.writer = stored_acls::are_enabled(&self.settings)
+        self.writer_id = stored_acls::are_enabled(&self.settings)
             .then(|| authorizer.writer(config))
             .flatten()
             .map(Arc::from);
@@ -117,7 +117,7 @@ impl AuthorizedBucket {
         let rule = rules.find(kind, key)?;
         let (target_name, _) = parse_arn(&rule.arn)?;
         let EventOrigin {
-            user,
+            access_key: user,
             address,
             request_id,
             ..
@@ -138,7 +138,7 @@ impl AuthorizedBucket {
     }
 
     /// Whether versioning is enabled or suspended.
-    pub fn has_versions(&self) -> bool {
+    pub fn is_versioned(&self) -> bool {
         self.settings.versioning != Versioning::Off
     }
 
@@ -146,7 +146,7 @@ impl AuthorizedBucket {
     /// plain commit suffices: the bucket is unversioned, and the object has no attributes and
     /// raises no event. At cluster feature level 2, which has none of these features, the result is
     /// always `None`.
-    pub fn new_version(
+    pub fn new_version_params(
         &self,
         key: &ObjectKey,
         mut attributes: Attributes,
@@ -165,7 +165,7 @@ impl AuthorizedBucket {
             &mut attributes,
             &self.bucket,
             &self.settings,
-            self.writer.as_deref(),
+            self.writer_id.as_deref(),
         );
         let event_kind = self
             .event_origin
@@ -174,7 +174,7 @@ impl AuthorizedBucket {
             .unwrap_or_default();
         let notification = self.notification(event_kind, key, now_ms);
         let needs_no_version_parameters =
-            !self.has_versions() && attributes == Attributes::default() && notification.is_none();
+            !self.is_versioned() && attributes == Attributes::default() && notification.is_none();
         let versioning = self.settings.versioning;
         (!needs_no_version_parameters).then(|| NewVersion {
             versioning,
@@ -202,8 +202,10 @@ pub enum AccessError {
     QuotaExceeded(String),
     /// The bucket is being imported, and the request needs data that has not been imported yet and
     /// cannot be fetched from the import's source now.
-    #[error("the bucket is being imported, and the requested data could not be fetched from the import source: {0}")]
-    ImportSource(String),
+    #[error(
+        "the bucket is being imported, and the requested data could not be fetched from the import source: {0}"
+    )]
+    ImportSourceUnavailable(String),
 }
 
 /// The body of an incoming object. While the body is read, the implementation computes the
@@ -294,7 +296,7 @@ pub enum SourceError {
 
 /// The object or part that a PUT writes.
 #[derive(Debug, Clone)]
-pub enum Destination {
+pub enum WriteDestination {
     /// A whole object.
     Object {
         key: ObjectKey,
@@ -312,7 +314,7 @@ pub enum Destination {
     },
 }
 
-impl Destination {
+impl WriteDestination {
     pub fn key(&self) -> &ObjectKey {
         match self {
             Self::Object { key, .. } | Self::Part { key, .. } => key,
@@ -384,15 +386,15 @@ pub struct OpenObject<B = Box<dyn BodyStream>> {
 
 /// Placeholder for `Manifest::version` in an object that is read from an import's source. No real
 /// command has this id.
-pub const PASSED_THROUGH: CommandId = CommandId {
+pub const PASSED_THROUGH_COMMAND_ID: CommandId = CommandId {
     lease: LeaseId(0),
     sequence: 0,
 };
 
 impl<B> OpenObject<B> {
     /// Whether the object has not been imported yet, and is read from the import's source.
-    pub fn is_passed_through(&self) -> bool {
-        self.manifest.version == PASSED_THROUGH
+    pub fn is_from_import_source(&self) -> bool {
+        self.manifest.version == PASSED_THROUGH_COMMAND_ID
     }
 }
 
@@ -483,7 +485,7 @@ pub trait DirectStripe: Send + Sync {
     fn chunks(&self) -> &[Chunk];
 
     /// Returns what the client needs to connect to the node that holds this chunk.
-    fn client_access(&self, chunk_index: usize) -> Option<&Arc<ClientAccess>>;
+    fn client_access(&self, chunk_index: usize) -> Option<&Arc<DirectReadSupport>>;
 
     /// Instructs the nodes to write chunks into the client's memory. `destinations` and the result
     /// have one entry per chunk. A chunk without a destination is skipped. Returns the digest of
@@ -500,7 +502,7 @@ pub trait DirectStripe: Send + Sync {
     ) -> Vec<Option<[u8; 32]>>;
 
     /// Reads adjacent chunks through the gateway, which reconstructs them if necessary. `range`
-    /// holds offsets as in [`Chunk::offset`].
+    /// holds offsets as in [`Chunk::destination_offset`].
     fn read(&self, range: std::ops::Range<u64>) -> Box<dyn BodyStream>;
 }
 
@@ -526,7 +528,7 @@ pub enum WriteError {
     EncryptionChanged,
     /// The object uses a feature that older processes of the cluster do not support.
     #[error("{0}")]
-    LevelTooLow(String),
+    InsufficientFeatureLevel(String),
     #[error("the object exceeds the maximum size of a single PUT")]
     TooLarge,
     /// Not all 14 shards can be made durable at the moment.

@@ -68,7 +68,7 @@ pub struct TransientChecksum {
 /// Hashes a body incrementally, to verify it against the client's checksum.
 pub struct TransientVerifier {
     expected: TransientChecksum,
-    state: HasherState,
+    hasher: HasherState,
 }
 
 enum HasherState {
@@ -88,11 +88,14 @@ impl TransientVerifier {
                 HasherState::Xxhash3(Box::new(Xxh3::new()))
             }
         };
-        Self { expected, state }
+        Self {
+            expected,
+            hasher: state,
+        }
     }
 
     pub fn update(&mut self, bytes: &[u8]) {
-        match &mut self.state {
+        match &mut self.hasher {
             HasherState::Md5(digest) => digest.update(bytes),
             HasherState::Sha512(digest) => digest.update(bytes),
             HasherState::Xxhash64(digest) => digest.update(bytes),
@@ -107,7 +110,7 @@ impl TransientVerifier {
         read_trailer: impl FnOnce(TransientKind) -> Result<Vec<u8>, SourceError>,
     ) -> Result<(), SourceError> {
         let kind = self.expected.kind;
-        let actual = match self.state {
+        let actual_digest = match self.hasher {
             HasherState::Md5(digest) => digest.finish().to_vec(),
             HasherState::Sha512(digest) => digest.finish().as_ref().to_vec(),
             HasherState::Xxhash64(digest) => digest.digest().to_be_bytes().to_vec(),
@@ -117,7 +120,7 @@ impl TransientVerifier {
             HasherState::Xxhash3(digest) => digest.digest().to_be_bytes().to_vec(),
         };
         let expected = self.expected.value.map_or_else(|| read_trailer(kind), Ok)?;
-        if expected == actual {
+        if expected == actual_digest {
             Ok(())
         } else {
             Err(SourceError::ChecksumMismatch(kind.name()))

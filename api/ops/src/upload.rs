@@ -10,7 +10,7 @@ use crate::{Backend, GroupSelector, OpError, attributes, condition_keys, now_ms,
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use tenfour_metadata_client::api::index::{EventKind, IndexDone};
+use tenfour_metadata_client::api::index::{EventKind, IndexSuccess};
 use tenfour_metadata_client::api::{
     IndexCommand, IndexQuery, IndexResponse, Part, Precondition, UploadPartsPage, UploadView,
 };
@@ -38,7 +38,7 @@ pub async fn create(
 ) -> Result<UploadId, OpError> {
     write_encryption.add_to_headers(&mut headers);
     attributes::check_feature_level(&headers, backend.feature_level())
-        .map_err(|error| OpError::LevelTooLow(error.to_string()))?;
+        .map_err(|error| OpError::InsufficientFeatureLevel(error.to_string()))?;
     let command_id = Mutex::new(None);
     let created_ms = now_ms();
     // Record the initiator even if the bucket has ACLs disabled, because the initiator may list the
@@ -56,7 +56,7 @@ pub async fn create(
             .filter(|initiator| *initiator != bucket.owner);
         attributes::put_owner(
             &mut headers,
-            bucket.writer.as_deref().or(non_owner_initiator),
+            bucket.writer_id.as_deref().or(non_owner_initiator),
         );
         IndexCommand::CreateUpload {
             bucket: bucket.id,
@@ -66,7 +66,7 @@ pub async fn create(
             created_ms,
         }
     };
-    let authorizer = write_encryption.guard(access_request);
+    let authorizer = write_encryption.guard_authorizer(access_request);
     let result = backend.commit(&authorizer, key, &build_command).await;
     result.map_err(|error| {
         if authorizer.has_encryption_changed() {
@@ -77,7 +77,7 @@ pub async fn create(
     })?;
     let id = command_id.lock().take();
     id.map(UploadId)
-        .ok_or_else(|| OpError::unexpected("CreateUpload"))
+        .ok_or_else(|| OpError::unexpected_response("CreateUpload"))
 }
 
 /// Returns one page of an upload's parts.
@@ -101,7 +101,7 @@ pub async fn list_parts(
         .await?
     {
         IndexResponse::Parts(page) => page.ok_or(OpError::NoSuchUpload),
-        _ => Err(OpError::unexpected("Parts")),
+        _ => Err(OpError::unexpected_response("Parts")),
     }
 }
 
@@ -135,7 +135,7 @@ pub async fn with_upload_context(
         .unwrap_or_default();
     let encryption_headers =
         response_headers::for_object(attributes::encryption(&headers).as_ref(), None);
-    let get_header = |name: &str| match attributes::key_name(&headers) {
+    let get_header = |name: &str| match attributes::kms_key_name(&headers) {
         Some(key_name) if name == KEY_ID_HEADER => Some(key_name),
         _ => encryption_headers
             .iter()
@@ -150,7 +150,7 @@ pub async fn with_upload_context(
 /// Returns the canonical id of the initiator recorded in an upload's headers. `None` means the
 /// bucket's owner.
 pub fn initiator_id(headers: &Headers) -> Option<String> {
-    attributes::split(headers.clone())
+    attributes::split_attributes(headers.clone())
         .1
         .owner()
         .map(str::to_owned)
@@ -205,7 +205,7 @@ pub struct ListedPart {
 
 /// The parameters of CompleteMultipartUpload.
 #[derive(Debug, Clone, Default)]
-pub struct Completion {
+pub struct CompleteUploadRequest {
     /// The parts, in ascending order.
     pub parts: Vec<ListedPart>,
     /// Condition on the existing object.
@@ -236,12 +236,16 @@ pub async fn complete(
     access_request: &AccessRequest,
     key: &ObjectKey,
     upload_id: UploadId,
-    completion: &Completion,
+    completion: &CompleteUploadRequest,
 ) -> Result<CompletedUpload, OpError> {
-    check_part_order(&completion.parts)?;
-    let access_request =
-        reading::with_conditional_access(backend, access_request, key, &completion.precondition)
-            .await?;
+    check_part_count_and_order(&completion.parts)?;
+    let access_request = reading::with_precondition_permission(
+        backend,
+        access_request,
+        key,
+        &completion.precondition,
+    )
+    .await?;
     let access_request = &access_request.with_event_kind(EventKind::Complete);
     let manifest = match fetch_all_parts(backend, access_request, key, upload_id).await {
         Ok((upload_view, stored_parts)) => {
@@ -256,22 +260,22 @@ pub async fn complete(
         Err(OpError::NoSuchUpload) => placeholder_manifest(upload_id, completion),
         Err(error) => return Err(error),
     };
-    let (headers, attributes) = attributes::split(manifest.headers.clone());
+    let (headers, attributes) = attributes::split_attributes(manifest.headers.clone());
     let write_encryption =
         WriteEncryption::for_completion(backend, access_request, attributes.encryption.as_deref())
             .await?;
     let identity = VersionIdentity::from_headers(&headers);
     // Set by `build_command`, so that it reflects the bucket settings of the last commit attempt.
-    let has_versions = AtomicBool::new(false);
-    let build_command = |bucket: &AuthorizedBucket, version: CommandId| {
-        has_versions.store(bucket.has_versions(), Ordering::Relaxed);
+    let is_bucket_versioned = AtomicBool::new(false);
+    let build_command = |bucket: &AuthorizedBucket, completion_command_id: CommandId| {
+        is_bucket_versioned.store(bucket.is_versioned(), Ordering::Relaxed);
         let manifest = Manifest {
-            version,
+            version: completion_command_id,
             headers: headers.clone(),
             ..manifest.clone()
         };
         if let Some(identity) = &identity {
-            return identity.to_command(
+            return identity.build_insert_command(
                 bucket,
                 key.clone(),
                 manifest,
@@ -279,7 +283,7 @@ pub async fn complete(
                 Vec::new(),
             );
         }
-        let new_version = bucket.new_version(key, attributes.clone(), manifest.modified_ms);
+        let new_version = bucket.new_version_params(key, attributes.clone(), manifest.modified_ms);
         let (bucket, key, precondition) = (bucket.id, key.clone(), completion.precondition.clone());
         match new_version {
             None => IndexCommand::CompleteUpload {
@@ -289,7 +293,7 @@ pub async fn complete(
                 precondition,
                 manifest,
             },
-            Some(new_version) => IndexCommand::CompleteVersion {
+            Some(new_version) => IndexCommand::CompleteVersionedUpload {
                 bucket,
                 key,
                 upload: upload_id,
@@ -299,7 +303,7 @@ pub async fn complete(
             },
         }
     };
-    let authorizer = write_encryption.guard(access_request);
+    let authorizer = write_encryption.guard_authorizer(access_request);
     let commit_result = backend.commit(&authorizer, key, &build_command).await;
     let commit_outcome = commit_result.map_err(|error| {
         if authorizer.has_encryption_changed() {
@@ -309,11 +313,11 @@ pub async fn complete(
         }
     })?;
     let (etag, committed_version_id) = match commit_outcome {
-        IndexDone::Completed { etag, .. } => (etag, None),
-        IndexDone::CompletedVersion { etag, id, .. } => (etag, Some(id)),
-        _ => return Err(OpError::unexpected("CompleteUpload")),
+        IndexSuccess::Completed { etag, .. } => (etag, None),
+        IndexSuccess::CompletedVersion { etag, id, .. } => (etag, Some(id)),
+        _ => return Err(OpError::unexpected_response("CompleteUpload")),
     };
-    let version_id = committed_version_id.filter(|_| has_versions.into_inner());
+    let version_id = committed_version_id.filter(|_| is_bucket_versioned.into_inner());
     let (checksum, encryption) = (manifest.checksums.into_iter().next(), attributes.encryption);
     Ok(CompletedUpload {
         etag,
@@ -323,7 +327,7 @@ pub async fn complete(
     })
 }
 
-fn check_part_order(parts: &[ListedPart]) -> Result<(), OpError> {
+fn check_part_count_and_order(parts: &[ListedPart]) -> Result<(), OpError> {
     if parts.is_empty() || parts.len() > PARTS_MAX as usize {
         return Err(OpError::Invalid(
             "You must specify at least one part, and at most 10,000.".into(),
@@ -371,7 +375,7 @@ async fn fetch_all_parts(
 fn build_manifest(
     upload: &UploadView,
     stored_parts: &BTreeMap<u32, Part>,
-    completion: &Completion,
+    completion: &CompleteUploadRequest,
 ) -> Result<Manifest, OpError> {
     let mut parts = Vec::with_capacity(completion.parts.len());
     for listed_part in &completion.parts {
@@ -444,7 +448,7 @@ fn part_matches(listed_part: &ListedPart, part: &Part) -> bool {
 fn derive_object_checksum(
     upload: &UploadView,
     parts: &[&Part],
-    completion: &Completion,
+    completion: &CompleteUploadRequest,
 ) -> Result<Option<Checksum>, OpError> {
     let (kind, is_full_object_checksum) = upload.checksum.unwrap_or(DEFAULT_CHECKSUM);
     if completion
@@ -486,7 +490,7 @@ fn derive_object_checksum(
 
 /// Builds a dummy manifest for the command that completes an upload which was not found, possibly
 /// because it is already complete. The metadata group never stores this manifest.
-fn placeholder_manifest(upload_id: UploadId, completion: &Completion) -> Manifest {
+fn placeholder_manifest(upload_id: UploadId, completion: &CompleteUploadRequest) -> Manifest {
     let parts = completion.parts.iter();
     Manifest {
         version: PLACEHOLDER_COMMAND_ID,
@@ -518,17 +522,17 @@ mod tests {
         sequence: 7,
     });
 
-    fn part(number: u32, bytes: &[u8], size: u64) -> Part {
+    fn part(number: u32, content: &[u8], claimed_size: u64) -> Part {
         let checksum = |kind| {
             let mut hasher = Hasher::new(kind);
-            hasher.update(bytes);
+            hasher.update(content);
             hasher.finish()
         };
         let checksums = [ChecksumKind::Crc64Nvme, ChecksumKind::Sha1]
             .map(checksum)
             .to_vec();
         let etag = ETag {
-            md5: <md5::Md5 as md5::Digest>::digest(bytes).into(),
+            md5: <md5::Md5 as md5::Digest>::digest(content).into(),
             parts: None,
         };
         let version = CommandId {
@@ -538,7 +542,7 @@ mod tests {
         Part {
             number,
             version,
-            size,
+            size: claimed_size,
             etag,
             checksums,
             modified_ms: 0,
@@ -566,14 +570,14 @@ mod tests {
 
     fn validate_and_build(
         parts: &[Part],
-        completion: &Completion,
+        completion: &CompleteUploadRequest,
         checksum: Option<(ChecksumKind, bool)>,
     ) -> Result<Manifest, String> {
         let stored_parts = parts
             .iter()
             .map(|part| (part.number, part.clone()))
             .collect();
-        check_part_order(&completion.parts)
+        check_part_count_and_order(&completion.parts)
             .and_then(|()| build_manifest(&upload_view_with(checksum), &stored_parts, completion))
             .map_err(|error| error.to_string())
     }
@@ -581,9 +585,9 @@ mod tests {
     #[test]
     fn manifest_combines_size_etag_and_checksum_of_parts() {
         let parts = [part(1, b"a", PART_BYTES_MIN), part(3, b"b", 5)];
-        let completion = Completion {
+        let completion = CompleteUploadRequest {
             parts: parts.iter().map(listed_part).collect(),
-            ..Completion::default()
+            ..CompleteUploadRequest::default()
         };
         let manifest = validate_and_build(&parts, &completion, None).unwrap();
         assert_eq!(
@@ -601,9 +605,9 @@ mod tests {
     fn invalid_part_lists_are_rejected() {
         let parts = [part(1, b"a", PART_BYTES_MIN - 1), part(2, b"b", 5)];
         let listed_parts: Vec<ListedPart> = parts.iter().map(listed_part).collect();
-        let completion_with = |parts: Vec<ListedPart>| Completion {
+        let completion_with = |parts: Vec<ListedPart>| CompleteUploadRequest {
             parts,
-            ..Completion::default()
+            ..CompleteUploadRequest::default()
         };
         assert_eq!(
             validate_and_build(&parts, &completion_with(listed_parts.clone()), None).unwrap_err(),
@@ -666,15 +670,15 @@ mod tests {
     #[test]
     fn declared_size_and_checksum_are_verified() {
         let parts = [part(1, b"a", PART_BYTES_MIN), part(2, b"b", 5)];
-        let base_completion = Completion {
+        let base_completion = CompleteUploadRequest {
             parts: parts.iter().map(listed_part).collect(),
-            ..Completion::default()
+            ..CompleteUploadRequest::default()
         };
         let object_checksum = validate_and_build(&parts, &base_completion, None)
             .unwrap()
             .checksums
             .remove(0);
-        let valid_completion = Completion {
+        let valid_completion = CompleteUploadRequest {
             checksum: Some(object_checksum.clone()),
             size: Some(PART_BYTES_MIN + 5),
             ..base_completion.clone()
@@ -687,7 +691,7 @@ mod tests {
         assert!(
             validate_and_build(
                 &parts,
-                &Completion {
+                &CompleteUploadRequest {
                     checksum: Some(wrong_checksum),
                     ..base_completion.clone()
                 },
@@ -698,7 +702,7 @@ mod tests {
         assert!(
             validate_and_build(
                 &parts,
-                &Completion {
+                &CompleteUploadRequest {
                     size: Some(1),
                     ..base_completion.clone()
                 },
@@ -709,7 +713,7 @@ mod tests {
         assert!(
             validate_and_build(
                 &parts,
-                &Completion {
+                &CompleteUploadRequest {
                     is_full_object_checksum: Some(false),
                     ..base_completion
                 },

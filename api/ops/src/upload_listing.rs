@@ -48,7 +48,7 @@ pub async fn list(
         .as_deref()
         .map(marker_after_prefix)
         .or_else(|| request.start_after.clone());
-    let mut last_marker = request.start_after.clone();
+    let mut last_listed_marker = request.start_after.clone();
     loop {
         let batch = fetch_batch(backend, access_request, request, start_after.clone()).await?;
         if batch.is_empty() {
@@ -69,18 +69,18 @@ pub async fn list(
                 continue;
             }
             if listing.uploads.len() + listing.prefixes.len() == limit {
-                listing.next_marker = last_marker;
+                listing.next_marker = last_listed_marker;
                 return Ok(listing);
             }
             match prefix {
                 Some(prefix) => {
                     start_after = Some(marker_after_prefix(&prefix));
-                    last_marker = Some((prefix.clone(), None));
+                    last_listed_marker = Some((prefix.clone(), None));
                     listing.prefixes.insert(prefix);
                 }
                 None => {
                     start_after = Some((upload.key.clone(), Some(upload.upload)));
-                    last_marker.clone_from(&start_after);
+                    last_listed_marker.clone_from(&start_after);
                     listing.uploads.push(upload);
                 }
             }
@@ -124,7 +124,7 @@ async fn fetch_batch(
             .await?
         {
             IndexResponse::Uploads(uploads) => merged_uploads.extend(uploads),
-            _ => return Err(OpError::unexpected("Uploads")),
+            _ => return Err(OpError::unexpected_response("Uploads")),
         }
     }
     // If a metadata group was split during these queries, the uploads that moved could be missing.

@@ -24,8 +24,8 @@ use tenfour_ops::transfer::{BodySummary, ComputedDigests, Source, SourceError, W
 use tenfour_rdma::{Buffer, Completion, Grant, Open, Remote};
 use tenfour_types::limits::PUT_BYTES_MAX;
 use tenfour_types::native::{
-    CHUNK_BYTES, CHUNKS_OPEN_MAX, Content, PULL_RANGES_MAX, ToClient, TransferMode, crc64_digest,
-    is_crc64_digest,
+    CHUNK_BYTES, Content, GRANTED_CHUNKS_MAX, PULL_RANGES_MAX, ToClient, TransferMode,
+    crc64_digest, is_crc64_digest,
 };
 use tenfour_types::{Checksum, ChecksumKind, Scaled};
 use tokio::sync::mpsc;
@@ -43,7 +43,7 @@ pub(super) const GRANT_TTL: Duration = Duration::from_secs(600);
 
 /// The digests and checksum that the client declared.
 pub(super) struct ExpectedDigests {
-    digest: [u8; 32],
+    message_digest: [u8; 32],
     md5: Option<[u8; 16]>,
     checksum: Option<Checksum>,
     checksum_kind: ChecksumKind,
@@ -70,7 +70,7 @@ impl ExpectedDigests {
             .as_ref()
             .map_or(default_kind, |declared_checksum| declared_checksum.kind);
         Ok(Self {
-            digest: content.digest,
+            message_digest: content.digest,
             md5: content.md5,
             checksum,
             checksum_kind: kind,
@@ -85,7 +85,7 @@ pub(super) struct Body<'a> {
     bytes_read: u64,
     transfer: Transfer<'a>,
     slow_client_guard: SlowClientGuard,
-    hashers: Option<Hashers>,
+    checksum_hashers: Option<Hashers>,
     /// `None` if the request's data digest is a CRC-64 rather than BLAKE3. The pipeline derives
     /// that CRC from its block checksums.
     blake3_hasher: Option<blake3::Hasher>,
@@ -120,7 +120,7 @@ struct PullTransfer {
 pub(super) struct ReceivedChunk {
     pub(super) buffer: Buffer,
     pub(super) permit: MemoryPermit,
-    pub(super) remaining: Range<usize>,
+    pub(super) unread_range: Range<usize>,
 }
 
 impl<'a> Body<'a> {
@@ -173,17 +173,17 @@ impl<'a> Body<'a> {
                 })
             }
         };
-        let uses_crc64 = context.accepts_crc64 && is_crc64_digest(&expected.digest);
+        let uses_crc64 = context.accepts_crc64 && is_crc64_digest(&expected.message_digest);
         Ok(Self {
             context,
             size,
             bytes_read: 0,
             transfer,
             slow_client_guard: SlowClientGuard::new(
-                context.shared.idle_timeout.scaled(),
+                context.server.idle_timeout.scaled(),
                 RATE_CHECK_WINDOW.scaled(),
             ),
-            hashers: Some(Hashers::new([expected.checksum_kind])),
+            checksum_hashers: Some(Hashers::new([expected.checksum_kind])),
             blake3_hasher: (!uses_crc64).then(blake3::Hasher::new),
             expected,
         })
@@ -213,14 +213,15 @@ impl PushTransfer<'_> {
     async fn grant_chunks(
         &mut self,
         context: &SessionContext,
-        size: u64,
+        body_size: u64,
     ) -> Result<(), SourceError> {
-        while self.open_grants.len() < CHUNKS_OPEN_MAX && self.granted_bytes < size {
-            let chunk_len = usize::try_from(size - self.granted_bytes)
+        while self.open_grants.len() < GRANTED_CHUNKS_MAX && self.granted_bytes < body_size {
+            let chunk_len = usize::try_from(body_size - self.granted_bytes)
                 .unwrap_or(usize::MAX)
                 .min(CHUNK_BYTES);
             let Some((mut buffer, permit)) =
-                lease_chunk(&context.allocator, chunk_len, self.open_grants.is_empty()).await?
+                allocate_chunk_buffer(&context.allocator, chunk_len, self.open_grants.is_empty())
+                    .await?
             else {
                 return Ok(());
             };
@@ -280,7 +281,7 @@ impl PushTransfer<'_> {
         Ok(ReceivedChunk {
             buffer: sealed_grant.into_buffer(),
             permit,
-            remaining,
+            unread_range: remaining,
         })
     }
 
@@ -298,12 +299,13 @@ impl PushTransfer<'_> {
 impl PullTransfer {
     /// Posts as many READs as memory allows. Waits for memory only if no READ is in flight.
     async fn post_reads(&mut self, context: &SessionContext) -> Result<(), SourceError> {
-        while self.pending_reads.len() < CHUNKS_OPEN_MAX
+        while self.pending_reads.len() < GRANTED_CHUNKS_MAX
             && let Some(range) = self.remote_ranges.front_mut()
         {
             let chunk_len = (range.bytes as usize).min(CHUNK_BYTES);
             let Some((buffer, permit)) =
-                lease_chunk(&context.allocator, chunk_len, self.pending_reads.is_empty()).await?
+                allocate_chunk_buffer(&context.allocator, chunk_len, self.pending_reads.is_empty())
+                    .await?
             else {
                 return Ok(());
             };
@@ -351,7 +353,7 @@ impl PullTransfer {
         Ok(ReceivedChunk {
             buffer,
             permit,
-            remaining: 0..chunk_len,
+            unread_range: 0..chunk_len,
         })
     }
 
@@ -362,7 +364,7 @@ impl PullTransfer {
     }
 }
 
-async fn lease_chunk(
+async fn allocate_chunk_buffer(
     allocator: &ClientAllocator,
     chunk_len: usize,
     should_wait: bool,
@@ -392,10 +394,13 @@ fn copy_remaining(input: &[u8], remaining: &mut Range<usize>, output: &mut [u8])
 }
 
 /// Like `copy_remaining`, but copies from a chunk, and releases the chunk after its last byte.
-pub(super) fn copy_chunk(current_chunk: &mut Option<ReceivedChunk>, output: &mut [u8]) -> usize {
+pub(super) fn copy_from_chunk(
+    current_chunk: &mut Option<ReceivedChunk>,
+    output: &mut [u8],
+) -> usize {
     let Some(chunk) = current_chunk else { return 0 };
-    let copied_bytes = copy_remaining(&chunk.buffer, &mut chunk.remaining, output);
-    if chunk.remaining.is_empty()
+    let copied_bytes = copy_remaining(&chunk.buffer, &mut chunk.unread_range, output);
+    if chunk.unread_range.is_empty()
         && let Some(ReceivedChunk { buffer, permit, .. }) = current_chunk.take()
     {
         drop((buffer, permit));
@@ -426,7 +431,7 @@ impl Source for Body<'_> {
                         .await?,
                     );
                 }
-                copy_chunk(&mut push.current_chunk, output)
+                copy_from_chunk(&mut push.current_chunk, output)
             }
             Transfer::Pull(pull) => {
                 if pull.current_chunk.is_none() {
@@ -435,7 +440,7 @@ impl Source for Body<'_> {
                             .await?,
                     );
                 }
-                copy_chunk(&mut pull.current_chunk, output)
+                copy_from_chunk(&mut pull.current_chunk, output)
             }
         };
         let data = output.get(..copied_bytes).unwrap_or_default();
@@ -444,7 +449,7 @@ impl Source for Body<'_> {
         if let Some(hasher) = &mut self.blake3_hasher {
             hasher.update(data);
         }
-        if let Some(hashers) = &mut self.hashers {
+        if let Some(hashers) = &mut self.checksum_hashers {
             hashers.update(data);
         }
         Ok(data.len())
@@ -455,11 +460,15 @@ impl Source for Body<'_> {
     }
 
     fn wants_crc64(&self) -> bool {
-        self.blake3_hasher.is_none() || self.hashers.as_ref().is_some_and(Hashers::needs_crc64)
+        self.blake3_hasher.is_none()
+            || self
+                .checksum_hashers
+                .as_ref()
+                .is_some_and(Hashers::needs_crc64)
     }
 
     async fn finish(&mut self, digests: ComputedDigests) -> Result<BodySummary, SourceError> {
-        let hashers = self.hashers.take().ok_or_else(|| {
+        let hashers = self.checksum_hashers.take().ok_or_else(|| {
             SourceError::Malformed("internal error: the request body was finalized twice".into())
         })?;
         if self.bytes_read != self.size {
@@ -473,7 +482,7 @@ impl Source for Body<'_> {
                 .map(blake3::Hash::from_bytes),
         };
         // `Hash` compares in constant time.
-        if digest != Some(blake3::Hash::from_bytes(self.expected.digest)) {
+        if digest != Some(blake3::Hash::from_bytes(self.expected.message_digest)) {
             return Err(SourceError::SignatureMismatch);
         }
         let checksums = hashers.finish(&digests);

@@ -59,7 +59,7 @@ impl SessionContext {
                     VersionSelector::None,
                     &Headers::default(),
                 );
-                buckets::remove(&*self.shared.backend, &delete_request).await?;
+                buckets::remove(&*self.server.backend, &delete_request).await?;
                 Ok(Response::Deleted)
             }
             _ => Err(Rejection::new(
@@ -75,7 +75,7 @@ impl SessionContext {
             Rejection::new("InvalidBucketName", error.to_string())
         };
         let name = BucketName::new(name).map_err(invalid_name_error)?;
-        let (backend, requester) = (&*self.shared.backend, &self.requester);
+        let (backend, requester) = (&*self.server.backend, &self.requester);
         let mut settings = BucketSettings::default();
         acls::init_bucket(
             backend,
@@ -104,7 +104,7 @@ impl SessionContext {
             From::After(name) | From::Token(name) if BucketName::new(&name).is_ok() => name,
             From::After(_) | From::Token(_) => return Err(invalid_continuation_token_error()),
         };
-        let (_, all_buckets) = buckets::list(&*self.shared.backend, &self.requester).await?;
+        let (_, all_buckets) = buckets::list(&*self.server.backend, &self.requester).await?;
         let is_in_range =
             |name: &str| name.starts_with(&params.prefix) && name > start_after.as_str();
         let mut page: Vec<_> = all_buckets

@@ -8,20 +8,20 @@
 use bytes::{BufMut as _, Bytes, BytesMut};
 use tenfour_rdma::{Completion, Connection, Frozen, OperationError, Remote};
 use tenfour_types::Wire as _;
-use tenfour_types::native::{FRAME_BODY_BYTES_MAX, HEADER_BYTES, Sealer, ToClient};
+use tenfour_types::native::{FRAME_BODY_BYTES_MAX, FrameSigner, HEADER_BYTES, ToClient};
 use tokio::sync::Mutex;
 
 /// The sending side of a client connection.
 pub(super) struct MessageSender {
     pub(super) connection: Connection,
-    sealer: Mutex<Sealer>,
+    sealer: Mutex<FrameSigner>,
 }
 
 impl MessageSender {
     pub(super) fn new(connection: Connection, key: [u8; 32]) -> Self {
         Self {
             connection,
-            sealer: Mutex::new(Sealer::new(key)),
+            sealer: Mutex::new(FrameSigner::new(key)),
         }
     }
 
@@ -54,7 +54,7 @@ impl MessageSender {
     }
 }
 
-fn encode_frame(sealer: &Sealer, message: &ToClient) -> Result<Bytes, OperationError> {
+fn encode_frame(sealer: &FrameSigner, message: &ToClient) -> Result<Bytes, OperationError> {
     let message = message.to_bytes();
     if message.len() > FRAME_BODY_BYTES_MAX {
         return Err(OperationError::MessageTooLong);

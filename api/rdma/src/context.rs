@@ -4,14 +4,14 @@
 //! frees the request's id.
 
 use crate::channel::MessageSender;
-use crate::copies::Copies;
+use crate::copies::ObjectCopies;
 use crate::direct::DirectSession;
 use crate::follow_up::{FollowUp, FollowUpSender};
-use crate::handle_limits::HandleAccounts;
+use crate::handle_limits::HandleUsageTracker;
 use crate::handle_table::HandleTable;
 use crate::memory::{ClientAllocator, MemoryPermit};
-use crate::metrics::{Outcome, RequestMetricsRecorder};
-use crate::slots::Slots;
+use crate::metrics::{RequestMetricsRecorder, RequestOutcome};
+use crate::slots::RequestSlots;
 use crate::users::{ConnectedUsers, UserConnection};
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -35,8 +35,8 @@ pub(super) struct ServerState {
     pub(super) backend: Arc<dyn Backend>,
     pub(super) key_usage: KeyUsageRecorder,
     pub(super) users: ConnectedUsers,
-    pub(super) handle_accounts: Arc<HandleAccounts>,
-    pub(super) copies: Arc<Copies>,
+    pub(super) handle_accounts: Arc<HandleUsageTracker>,
+    pub(super) object_copies: Arc<ObjectCopies>,
     pub(super) idle_timeout: Duration,
     pub(super) shutdown_timeout: Duration,
     pub(super) audit: AuditLog,
@@ -45,7 +45,7 @@ pub(super) struct ServerState {
 
 /// State shared by the tasks of one session.
 pub(super) struct SessionContext {
-    pub(super) shared: Arc<ServerState>,
+    pub(super) server: Arc<ServerState>,
     pub(super) requester: Requester,
     pub(super) sender: MessageSender,
     pub(super) allocator: ClientAllocator,
@@ -56,7 +56,7 @@ pub(super) struct SessionContext {
     pub(super) direct: Option<DirectSession>,
     /// Limits how many CompleteUpload requests may be receiving their part lists at once.
     pub(super) part_list_permits: Semaphore,
-    pub(super) slots: Slots,
+    pub(super) request_slots: RequestSlots,
     pub(super) handles: HandleTable,
     /// Requests in flight by id, with the queues for their follow-up messages.
     pub(super) in_flight: Mutex<HashMap<u32, Option<FollowUpSender>>>,
@@ -64,7 +64,7 @@ pub(super) struct SessionContext {
 }
 
 /// The request slot (a buffer granted to the client in advance) in which a request arrived.
-pub(super) struct SlotRequest {
+pub(super) struct OccupiedSlot {
     pub(super) index: u16,
     pub(super) buffer: Buffer,
     /// The range of the PUT's data in `buffer`.
@@ -74,7 +74,7 @@ pub(super) struct SlotRequest {
 /// Per-request state.
 pub(super) struct RequestState {
     pub(super) id: u32,
-    pub(super) slot: Option<SlotRequest>,
+    pub(super) slot: Option<OccupiedSlot>,
     pub(super) follow_ups: Option<mpsc::Receiver<FollowUp>>,
     /// The body, if this request is an item of a `PutMany` batch.
     pub(super) item_body: Option<Frozen>,
@@ -100,7 +100,7 @@ pub(super) struct AuditInfo {
 }
 
 impl RequestState {
-    pub(super) fn new(id: u32, slot_request: Option<SlotRequest>) -> Self {
+    pub(super) fn new(id: u32, slot_request: Option<OccupiedSlot>) -> Self {
         Self {
             id,
             slot: slot_request,
@@ -148,25 +148,25 @@ impl SessionContext {
         state: &mut RequestState,
         request: &Request,
     ) -> Result<(), Rejection> {
-        self.shared.key_usage.record(&self.requester, "s3");
-        let config = self.shared.backend.config();
+        self.server.key_usage.record(&self.requester, "s3");
+        let config = self.server.backend.config();
         state.metrics = Some(RequestMetricsRecorder::new(
-            &self.shared.request_counters,
+            &self.server.request_counters,
             request,
             &config,
         ));
-        if !self.shared.audit.is_enabled() {
+        if !self.server.audit.is_enabled() {
             return Ok(());
         }
         let (bucket, selector) = VersionSelector::split(&request.bucket);
-        let bucket = native::buckets::parse_resource(bucket).unwrap_or(bucket);
+        let bucket = native::buckets::parse_bucket_field(bucket).unwrap_or(bucket);
         let key_suffix = if request.key.is_empty() {
             String::new()
         } else {
             format!("/{}", request.key)
         };
         let path = percent_encode(&format!("/{bucket}{key_suffix}"));
-        let is_audit_log_unavailable = !self.shared.audit.accepts_requests();
+        let is_audit_log_unavailable = !self.server.audit.accepts_requests();
         // The client's address is not known here.
         let request_context = RequestContext::new(None, &self.request_id(state.id));
         state.audit = AuditInfo {
@@ -201,10 +201,10 @@ impl SessionContext {
         if matches!(result, Ok(Response::BatchDone)) {
             // Do not audit or count the batch itself: each of its items already was.
             state.metrics = None;
-        } else if self.shared.audit.is_enabled() {
+        } else if self.server.audit.is_enabled() {
             self.write_audit_record(&state, &result);
         }
-        let outcome = Outcome::from_result(&result, state.started_at);
+        let outcome = RequestOutcome::from_result(&result, state.started_at);
         let RequestState {
             id,
             slot: slot_request,
@@ -213,8 +213,10 @@ impl SessionContext {
             metrics,
             ..
         } = state;
-        let slot_grant = slot_request
-            .and_then(|slot_request| self.slots.regrant(slot_request.index, slot_request.buffer));
+        let slot_grant = slot_request.and_then(|slot_request| {
+            self.request_slots
+                .regrant(slot_request.index, slot_request.buffer)
+        });
         let transport_names = transports.to_string();
         let reply = ToClient::Reply {
             id,
@@ -244,7 +246,7 @@ impl SessionContext {
             tracing::debug!(%error, "failed to send a response to an RDMA client");
         }
         if let Some(metrics) = metrics {
-            metrics.record(&self.shared.request_counters, started_at, &outcome, || {
+            metrics.record(&self.server.request_counters, started_at, &outcome, || {
                 self.request_id(id)
             });
         }
@@ -252,14 +254,14 @@ impl SessionContext {
 
     /// Writes the audit record and metrics of a batch item, as for a single request.
     pub(super) fn finish_item(&self, state: &RequestState, result: &Result<Response, Rejection>) {
-        if self.shared.audit.is_enabled() {
+        if self.server.audit.is_enabled() {
             self.write_audit_record(state, result);
         }
         if let Some(metrics) = &state.metrics {
-            let outcome = Outcome::from_result(result, state.started_at);
+            let outcome = RequestOutcome::from_result(result, state.started_at);
             let request_id = || self.request_id(state.id);
             metrics.record(
-                &self.shared.request_counters,
+                &self.server.request_counters,
                 state.started_at,
                 &outcome,
                 request_id,
@@ -287,7 +289,7 @@ impl SessionContext {
         };
         let request_context = audit.request_context.as_ref();
         let verdict = request_context.and_then(|context| context.trail().take_verdict());
-        self.shared.audit.write(&Record {
+        self.server.audit.write(&Record {
             time_ms: now_ms().saturating_sub(duration_ms),
             request_id: request_context.map_or("", |request_context| &*request_context.id),
             client_ip: None,
@@ -305,7 +307,7 @@ impl SessionContext {
             bytes_out: bytes_sent,
             duration,
             user_agent: None,
-            is_rejected_for_audit: audit.is_audit_log_unavailable,
+            is_rejected_because_log_unavailable: audit.is_audit_log_unavailable,
         });
     }
 }

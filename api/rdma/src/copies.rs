@@ -21,7 +21,7 @@ use tenfour_ops::reading::{ReadOutcome, ReadRequest};
 use tenfour_ops::rejection::Rejection;
 use tenfour_ops::transfer::ReadError;
 use tenfour_rdma::{Export, ExportBuffer, Frozen, Pool, ReadGrant};
-use tenfour_types::native::block_table::TableKind;
+use tenfour_types::native::block_table::BlockChecksumKind;
 use tenfour_types::native::handles::{LOADED_OBJECT_BYTES_MAX, ONE_SIDED_UNAVAILABLE};
 use tenfour_types::{BucketId, CommandId, Scaled as _};
 use tokio::sync::OnceCell;
@@ -44,23 +44,23 @@ struct CopyKey {
     user: String,
     bucket: BucketId,
     key: String,
-    version: CommandId,
+    manifest_version: CommandId,
 }
 
-pub(super) struct Copies {
+pub(super) struct ObjectCopies {
     capacity_bytes: u64,
     /// The RDMA memory pool that the client connections use. Copies are registered with it, so that
     /// those connections can be granted access.
     pool: Pool,
     counters: Arc<HandleCounters>,
     /// Never holds more than `COPIES_MAX` live copies.
-    entries: Mutex<BTreeMap<CopyKey, Weak<LoadedCopy>>>,
+    entries: Mutex<BTreeMap<CopyKey, Weak<ObjectCopy>>>,
     /// Number of dropped `CopyLease`s whose grants are not revoked yet. Their copies' memory may be
     /// released soon.
     leases_in_grace_period: AtomicUsize,
 }
 
-pub(super) struct LoadedCopy {
+pub(super) struct ObjectCopy {
     pub(super) seed: u64,
     size: usize,
     /// The object's data, followed by a table with the CRC of each block. Unset until the object is
@@ -69,12 +69,12 @@ pub(super) struct LoadedCopy {
     blake3_table: OnceCell<Frozen>,
     is_evicted: AtomicBool,
     charged_bytes: u64,
-    copies: Arc<Copies>,
+    copies: Arc<ObjectCopies>,
 }
 
 /// One handle's access to a copy.
 pub(super) struct CopyLease {
-    pub(super) copy: Arc<LoadedCopy>,
+    pub(super) copy: Arc<ObjectCopy>,
     pub(super) grants: Vec<ReadGrant>,
 }
 
@@ -83,7 +83,7 @@ pub(super) fn one_sided_unavailable_error(reason: impl std::fmt::Display) -> Rej
     Rejection::new(ONE_SIDED_UNAVAILABLE, message)
 }
 
-impl Copies {
+impl ObjectCopies {
     pub(super) fn new(capacity_bytes: u64, pool: Pool, counters: Arc<HandleCounters>) -> Arc<Self> {
         Arc::new(Self {
             capacity_bytes,
@@ -95,20 +95,21 @@ impl Copies {
     }
 
     /// Returns the user's copy of a version. If there is none, reserves memory for one, which
-    /// [`LoadedCopy::load`] then fills.
+    /// [`ObjectCopy::load`] then fills.
     pub(super) async fn reserve(
         self: &Arc<Self>,
         user: &str,
         version: &PinnedVersion,
-    ) -> Result<Arc<LoadedCopy>, Rejection> {
+    ) -> Result<Arc<ObjectCopy>, Rejection> {
         let key = CopyKey {
             user: user.to_owned(),
             bucket: version.bucket_id,
             key: version.key.to_string(),
-            version: version.manifest.version,
+            manifest_version: version.manifest.version,
         };
         let size = version.manifest.size as usize;
-        let table_bytes = TableKind::Crc64.table_bytes(size) + TableKind::Blake3.table_bytes(size);
+        let table_bytes = BlockChecksumKind::Crc64.table_bytes(size)
+            + BlockChecksumKind::Blake3.table_bytes(size);
         let needed_bytes = (size + table_bytes).max(1).next_multiple_of(4096) as u64;
         let deadline = Instant::now() + RELEASE_TIMEOUT.scaled();
         let can_fit = needed_bytes <= self.capacity_bytes.min(LOADED_OBJECT_BYTES_MAX);
@@ -141,7 +142,7 @@ impl Copies {
         key: &CopyKey,
         size: usize,
         charged_bytes: u64,
-    ) -> Option<Arc<LoadedCopy>> {
+    ) -> Option<Arc<ObjectCopy>> {
         let mut entries = self.entries.lock();
         if let Some(copy) = entries.get(key).and_then(Weak::upgrade) {
             return (!copy.is_evicted()).then_some(copy);
@@ -154,7 +155,7 @@ impl Copies {
             return None;
         }
         used_bytes.fetch_add(charged_bytes, Relaxed);
-        let copy = Arc::new(LoadedCopy {
+        let copy = Arc::new(ObjectCopy {
             seed: rand::random(),
             size,
             export: OnceCell::new(),
@@ -175,7 +176,7 @@ impl Copies {
         // take all `COPIES_MAX` entries with small objects, and never have one evicted.
         let weighted_bytes = |bytes: u64| bytes.max(self.capacity_bytes / COPIES_MAX);
         let entries = self.entries.lock();
-        let mut copies_by_user: BTreeMap<&str, Vec<Arc<LoadedCopy>>> = BTreeMap::new();
+        let mut copies_by_user: BTreeMap<&str, Vec<Arc<ObjectCopy>>> = BTreeMap::new();
         for (key, copy) in &*entries {
             let copies = copies_by_user.entry(&key.user).or_default();
             copies.extend(copy.upgrade());
@@ -187,7 +188,7 @@ impl Copies {
         {
             return true;
         }
-        let total_weighted_bytes = |copies: &[Arc<LoadedCopy>]| -> u64 {
+        let total_weighted_bytes = |copies: &[Arc<ObjectCopy>]| -> u64 {
             copies
                 .iter()
                 .map(|copy| weighted_bytes(copy.charged_bytes))
@@ -212,7 +213,7 @@ impl Copies {
     }
 }
 
-impl LoadedCopy {
+impl ObjectCopy {
     pub(super) fn is_evicted(&self) -> bool {
         self.is_evicted.load(Relaxed)
     }
@@ -234,7 +235,7 @@ impl LoadedCopy {
         version: &PinnedVersion,
     ) -> Result<Export, Rejection> {
         let (size, seed) = (self.size, self.seed);
-        let mut buffer = ExportBuffer::new(size + TableKind::Crc64.table_bytes(size))
+        let mut buffer = ExportBuffer::new(size + BlockChecksumKind::Crc64.table_bytes(size))
             .map_err(one_sided_unavailable_error)?;
         let mut filled_bytes = 0;
         let outcome = version.read(backend, &ReadRequest::default()).await?;
@@ -256,25 +257,25 @@ impl LoadedCopy {
         }
         let append_crc_table = move || {
             let (data, table) = buffer.split_at_mut(size);
-            TableKind::Crc64.fill_table(seed, data, table);
+            BlockChecksumKind::Crc64.fill_table(seed, data, table);
             buffer
         };
         let buffer = spawn_blocking(append_crc_table)
             .await
             .map_err(one_sided_unavailable_error)?;
-        increment(&self.copies.counters.loads);
+        increment(&self.copies.counters.loaded_copies);
         Ok(buffer.freeze(&self.copies.pool))
     }
 
     /// Returns the table of block checksums for `export`, which must be the result of
-    /// [`LoadedCopy::load`].
-    pub(super) async fn table(
+    /// [`ObjectCopy::load`].
+    pub(super) async fn checksum_table(
         &self,
         export: &Export,
-        kind: TableKind,
+        kind: BlockChecksumKind,
     ) -> Result<Frozen, Rejection> {
         let (size, seed, data) = (self.size, self.seed, export.data().clone());
-        if kind == TableKind::Crc64 {
+        if kind == BlockChecksumKind::Crc64 {
             let table = data.slice(size..size + kind.table_bytes(size));
             return table.ok_or_else(|| one_sided_unavailable_error("its checksums are missing"));
         }
@@ -293,7 +294,7 @@ impl LoadedCopy {
     }
 }
 
-impl Drop for LoadedCopy {
+impl Drop for ObjectCopy {
     fn drop(&mut self) {
         let used_bytes = &self.copies.counters.open_loaded_bytes;
         used_bytes.fetch_sub(self.charged_bytes, Relaxed);

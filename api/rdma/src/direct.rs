@@ -15,8 +15,8 @@ use tenfour_ops::transfer::{BodyStream, DirectStripe, ReadError};
 use tenfour_ops::{Backend, now_ms};
 use tenfour_rdma::Connection;
 use tenfour_types::NodeId;
-use tenfour_types::direct::{Chunk, ClientAccess, Offer};
-use tenfour_types::native::SESSION_MS_MAX;
+use tenfour_types::direct::{Chunk, DirectReadSupport, Offer};
+use tenfour_types::native::SESSION_LIFETIME_MS_MAX;
 use tokio::sync::{Mutex, Semaphore};
 
 /// A session's ticket for connecting to the nodes stays valid this much longer than the session, in
@@ -29,7 +29,7 @@ pub(crate) struct DirectSession {
     pub(crate) route: ClientRoute,
     pub(crate) window: Semaphore,
     /// The nodes whose connection details were already sent to the client.
-    pub(crate) announced_nodes: Mutex<HashMap<NodeId, Arc<ClientAccess>>>,
+    pub(crate) announced_nodes: Mutex<HashMap<NodeId, Arc<DirectReadSupport>>>,
 }
 
 impl DirectSession {
@@ -39,7 +39,7 @@ impl DirectSession {
         if !settings.is_enabled() || connection.is_encrypted() {
             return None;
         }
-        let expires_s = (now_ms() + SESSION_MS_MAX) / 1000 + CLOCK_SKEW_MAX.as_secs();
+        let expires_s = (now_ms() + SESSION_LIFETIME_MS_MAX) / 1000 + CLOCK_SKEW_MAX.as_secs();
         Some(Self {
             offer: Offer {
                 ticket: backend.issue_ticket(rand::random(), expires_s)?,
@@ -103,7 +103,7 @@ where
 }
 
 /// Returns the index ranges of consecutive chunks that were not delivered, and so have no digest.
-pub(crate) fn missing_runs(digests: &[Option<[u8; 32]>]) -> Vec<Range<usize>> {
+pub(crate) fn undelivered_chunk_ranges(digests: &[Option<[u8; 32]>]) -> Vec<Range<usize>> {
     let (mut runs, mut start) = (Vec::new(), 0);
     for run in digests.chunk_by(|left, right| left.is_some() == right.is_some()) {
         if run[0].is_none() {
@@ -132,7 +132,10 @@ mod tests {
     #[test]
     fn adjacent_missing_chunks_form_one_run() {
         let digest = Some([0; 32]);
-        assert_eq!(missing_runs(&[None, digest, None, None]), [0..1, 2..4]);
-        assert!(missing_runs(&[digest, digest]).is_empty());
+        assert_eq!(
+            undelivered_chunk_ranges(&[None, digest, None, None]),
+            [0..1, 2..4]
+        );
+        assert!(undelivered_chunk_ranges(&[digest, digest]).is_empty());
     }
 }

@@ -6,7 +6,7 @@ use tenfour_types::direct::ChunkGrant;
 use tenfour_types::limits::PARTS_MAX;
 use tenfour_types::native::batch::{BATCH_ITEMS_MAX, ITEM_MESSAGES_MAX, ReadItem, WriteItem};
 use tenfour_types::native::{
-    CHUNKS_OPEN_MAX, LIST_WINDOW_MAX, NamedPart, Operation, PARTS_PER_MESSAGE_MAX, TransferMode,
+    GRANTED_CHUNKS_MAX, LIST_WINDOW_MAX, NamedPart, Operation, PARTS_PER_MESSAGE_MAX, TransferMode,
 };
 use tokio::sync::mpsc;
 
@@ -67,7 +67,7 @@ impl FollowUpKind {
     /// Maximum number of follow-up messages of this kind that a conforming client has outstanding.
     pub(super) fn queue_capacity(self) -> usize {
         match self {
-            Self::ChunkWritten => CHUNKS_OPEN_MAX,
+            Self::ChunkWritten => GRANTED_CHUNKS_MAX,
             Self::Parts => (PARTS_MAX as usize).div_ceil(PARTS_PER_MESSAGE_MAX),
             Self::ReadItems | Self::WriteItems => ITEM_MESSAGES_MAX,
             Self::ListingCredit => LIST_WINDOW_MAX as usize,

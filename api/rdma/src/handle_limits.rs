@@ -23,7 +23,7 @@ pub struct HandleLimits {
     pub pinned_bytes_per_user: u64,
     /// Memory budget in bytes for the object copies that serve one-sided RDMA reads; 0 disables
     /// such reads.
-    pub loaded_bytes: u64,
+    pub one_sided_memory_bytes: u64,
 }
 
 impl Default for HandleLimits {
@@ -31,12 +31,12 @@ impl Default for HandleLimits {
         Self {
             handles_per_user: 65_536,
             pinned_bytes_per_user: 64 << 40,
-            loaded_bytes: 1 << 30,
+            one_sided_memory_bytes: 1 << 30,
         }
     }
 }
 
-pub(super) struct HandleAccounts {
+pub(super) struct HandleUsageTracker {
     limits: HandleLimits,
     pub(super) counters: Arc<HandleCounters>,
     /// The number of handles and the pinned bytes, by user.
@@ -45,12 +45,12 @@ pub(super) struct HandleAccounts {
 
 /// Counts one handle against its user's limits until dropped.
 pub(super) struct HandleCharge {
-    accounts: Arc<HandleAccounts>,
+    accounts: Arc<HandleUsageTracker>,
     user: String,
     bytes: u64,
 }
 
-impl HandleAccounts {
+impl HandleUsageTracker {
     pub(super) fn new(limits: HandleLimits, counters: Arc<HandleCounters>) -> Arc<Self> {
         Arc::new(Self {
             limits,
@@ -79,7 +79,7 @@ impl HandleAccounts {
             return Err(Rejection::new("TooManyHandles", message));
         }
         usage.insert(user.to_owned(), (handle_count + 1, pinned_bytes + bytes));
-        increment(&self.counters.opens);
+        increment(&self.counters.opened_handles);
         increment(&self.counters.open_handles);
         self.counters.open_pinned_bytes.fetch_add(bytes, Relaxed);
         Ok(HandleCharge {
@@ -102,7 +102,7 @@ impl HandleAccounts {
             handles: self.counters.open_handles.load(Relaxed),
             pinned_bytes: self.counters.open_pinned_bytes.load(Relaxed),
             loaded_bytes: self.counters.open_loaded_bytes.load(Relaxed),
-            loaded_bytes_max: self.limits.loaded_bytes,
+            loaded_bytes_max: self.limits.one_sided_memory_bytes,
             handles_per_user_max: self.limits.handles_per_user,
             pinned_bytes_per_user_max: self.limits.pinned_bytes_per_user,
             top_users,
@@ -111,7 +111,7 @@ impl HandleAccounts {
 
     /// Reports the usage periodically while any handle is open, and once more after the last one is
     /// closed.
-    pub(super) async fn report_usage(self: Arc<Self>, backend: Arc<dyn Backend>) {
+    pub(super) async fn report_usage_loop(self: Arc<Self>, backend: Arc<dyn Backend>) {
         let Some(admin) = backend.admin_handles() else {
             return;
         };

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::Config;
 use tenfour_ops::counters::increment;
-use tenfour_ops::pinned::{PinnedVersion, refresh_attributes_of};
+use tenfour_ops::pinned::{PinnedVersion, refresh_attributes_in_batches};
 use tenfour_ops::rejection::Rejection;
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::native::ToClient;
@@ -40,9 +40,11 @@ impl SessionContext {
         bucket: &BucketName,
         key: &str,
     ) -> Result<Arc<PinnedVersion>, Rejection> {
-        let (backend, version) = (&*self.shared.backend, self.handles.get(id, bucket, key)?);
-        let oldest_lookup = Instant::now().checked_sub(REVIEW_INTERVAL);
-        if oldest_lookup.is_none_or(|since| version.needs_lookup(&backend.config(), since)) {
+        let (backend, version) = (&*self.server.backend, self.handles.get(id, bucket, key)?);
+        let oldest_acceptable_lookup = Instant::now().checked_sub(REVIEW_INTERVAL);
+        if oldest_acceptable_lookup
+            .is_none_or(|since| version.needs_attribute_refresh(&backend.config(), since))
+        {
             Box::pin(version.refresh_attributes(backend)).await?;
         }
         if self.is_denied(&version) {
@@ -52,7 +54,7 @@ impl SessionContext {
     }
 
     fn is_denied(&self, version: &PinnedVersion) -> bool {
-        !version.is_allowed(&*self.shared.backend) && !is_planted(Bug::HandleOutlivesRight)
+        !version.is_allowed(&*self.server.backend) && !is_planted(Bug::HandleOutlivesPermission)
     }
 
     /// Revokes handles whose user has lost read permission, and withdraws access to evicted copies.
@@ -64,7 +66,7 @@ impl SessionContext {
         let review_on_config_change = async {
             while config_updates.changed().await.is_ok() {
                 // Review loaded handles first: the others are also authorized on each request.
-                self.revoke_denied(&self.handles.loaded()).await;
+                self.revoke_denied(&self.handles.loaded_handles()).await;
                 self.revoke_denied(&self.handles.page(0, usize::MAX)).await;
             }
         };
@@ -76,21 +78,23 @@ impl SessionContext {
     }
 
     async fn review_loaded_handles(self: &Arc<Self>) {
-        let backend = &*self.shared.backend;
+        let backend = &*self.server.backend;
         loop {
             self.handles.wait_until_not_empty().await;
             let (started_at, next_review) = (Instant::now(), sleep(REVIEW_INTERVAL));
             self.notify_withdrawn(self.handles.release_evicted_copies());
-            let handles = self.handles.loaded();
+            let handles = self.handles.loaded_handles();
             let config = backend.config();
             self.refresh_attributes(&handles, &config, started_at).await;
-            let mut unchecked_ids = Vec::new();
+            let mut unreviewed_ids = Vec::new();
             for (id, version) in &handles {
-                if version.needs_lookup(&config, started_at) && self.handles.release_copy(*id) {
-                    unchecked_ids.push(*id);
+                if version.needs_attribute_refresh(&config, started_at)
+                    && self.handles.release_copy(*id)
+                {
+                    unreviewed_ids.push(*id);
                 }
             }
-            self.notify_withdrawn(unchecked_ids);
+            self.notify_withdrawn(unreviewed_ids);
             self.revoke_denied(&handles).await;
             drop((handles, config));
             next_review.await;
@@ -116,7 +120,7 @@ impl SessionContext {
             let page = self.handles.page(cursor, HANDLES_PER_PAGE);
             let page_end_id = page.get(HANDLES_PER_PAGE - 1).map(|(id, _)| *id);
             cursor = page_end_id.filter(|id| *id < round_end_id).unwrap_or(0);
-            let config = self.shared.backend.config();
+            let config = self.server.backend.config();
             self.refresh_attributes(&page, &config, paused_at).await;
             self.revoke_denied(&page).await;
         }
@@ -127,11 +131,14 @@ impl SessionContext {
     async fn refresh_attributes(&self, handles: &[HandleEntry], config: &Config, since: Instant) {
         let mut versions: Vec<&PinnedVersion> = Vec::new();
         for (_, version) in handles {
-            if version.needs_lookup(config, since) {
+            if version.needs_attribute_refresh(config, since) {
                 versions.push(version);
             }
         }
-        let refresh = Box::pin(refresh_attributes_of(&*self.shared.backend, versions));
+        let refresh = Box::pin(refresh_attributes_in_batches(
+            &*self.server.backend,
+            versions,
+        ));
         if timeout(LOOKUP_TIMEOUT.scaled(), refresh).await.is_err() {
             tracing::debug!("timed out looking up the tags and ACLs of open objects");
         }
@@ -142,7 +149,7 @@ impl SessionContext {
             let mut revoked_ids = Vec::new();
             for (id, version) in page {
                 if self.is_denied(version) && self.handles.remove(*id) {
-                    increment(&self.shared.handle_accounts.counters.revocations);
+                    increment(&self.server.handle_accounts.counters.revocations);
                     revoked_ids.push(*id);
                 }
             }

@@ -26,7 +26,7 @@ pub(super) struct HandleTable {
 #[derive(Default)]
 struct TableState {
     handles: BTreeMap<u64, (Arc<PinnedVersion>, HandleCharge)>,
-    leases: BTreeMap<u64, CopyLease>,
+    copy_leases: BTreeMap<u64, CopyLease>,
     last_id: u64,
 }
 
@@ -68,14 +68,14 @@ impl HandleTable {
         if !state.handles.contains_key(&id) {
             return Err(no_such_handle_error());
         }
-        state.leases.insert(id, lease);
+        state.copy_leases.insert(id, lease);
         Ok(())
     }
 
     /// Closes a handle. Returns whether it was open.
     pub(super) fn remove(&self, id: u64) -> bool {
         let mut state = self.state.lock();
-        let (handle, _lease) = (state.handles.remove(&id), state.leases.remove(&id));
+        let (handle, _lease) = (state.handles.remove(&id), state.copy_leases.remove(&id));
         // Release the lock before the lease is dropped, because unmapping a copy is slow.
         drop(state);
         handle.is_some()
@@ -90,7 +90,7 @@ impl HandleTable {
     pub(super) fn release_evicted_copies(&self) -> Vec<u64> {
         let mut state = self.state.lock();
         let evicted_leases = state
-            .leases
+            .copy_leases
             .extract_if(.., |_, lease| lease.copy.is_evicted());
         let (ids, _leases): (Vec<_>, Vec<_>) = evicted_leases.unzip();
         drop(state);
@@ -99,15 +99,15 @@ impl HandleTable {
 
     /// Ends a handle's access to its in-memory copy. Returns whether it had access.
     pub(super) fn release_copy(&self, id: u64) -> bool {
-        let lease = self.state.lock().leases.remove(&id);
+        let lease = self.state.lock().copy_leases.remove(&id);
         lease.is_some()
     }
 
     /// Returns the handles that have access to a copy.
-    pub(super) fn loaded(&self) -> Vec<HandleEntry> {
+    pub(super) fn loaded_handles(&self) -> Vec<HandleEntry> {
         let state = self.state.lock();
         let to_entry = |id: &u64| Some((*id, state.handles.get(id)?.0.clone()));
-        state.leases.keys().filter_map(to_entry).collect()
+        state.copy_leases.keys().filter_map(to_entry).collect()
     }
 
     pub(super) fn last_id(&self) -> u64 {

@@ -15,8 +15,8 @@ use tenfour_ops::rejection::Rejection;
 use tenfour_ops::requester::{AccessRequest, LookupAuthorizer};
 use tenfour_ops::transfer::{AccessError, Authorize as _, OpenObject};
 use tenfour_rdma::{Frozen, Provider, ReadGrant, Remote, WHILE_CONNECTED};
-use tenfour_types::native::block_table::TableKind;
-use tenfour_types::native::handles::{CopyAccess, GRANT_BYTES};
+use tenfour_types::native::block_table::BlockChecksumKind;
+use tenfour_types::native::handles::{BYTES_PER_READ_GRANT, CopyAccess};
 use tenfour_types::native::{
     HandleOperation, Operation, Range, Read, Request, Response, VersionSelector,
 };
@@ -62,7 +62,7 @@ impl SessionContext {
             let message = "A handle covers a whole object, so it is opened without a range.";
             return Err(Rejection::new("InvalidArgument", message));
         }
-        let backend = &*self.shared.backend;
+        let backend = &*self.server.backend;
         let selector = version.map_or(VersionSelector::None, VersionSelector::Id);
         let headers = Headers::default();
         let access =
@@ -74,7 +74,7 @@ impl SessionContext {
         // Only a version that this cluster stores can be pinned, so copy it from the import source
         // first.
         if let ReadOutcome::Open(_, object) = &outcome
-            && object.is_passed_through()
+            && object.is_from_import_source()
         {
             let version = object.attributes.id.to_ref();
             drop(outcome);
@@ -101,7 +101,7 @@ impl SessionContext {
         object: OpenObject,
         requested_at: Instant,
     ) -> Result<Response, Rejection> {
-        let (backend, accounts) = (&*self.shared.backend, &self.shared.handle_accounts);
+        let (backend, accounts) = (&*self.server.backend, &self.server.handle_accounts);
         let charge = accounts.charge(access.account(), object.manifest.size)?;
         let version = PinnedVersion::new(backend, access, key, object, requested_at)?;
         let version = Arc::new(version);
@@ -129,7 +129,7 @@ impl SessionContext {
         }
     }
 
-    pub(super) async fn handle_operation(
+    pub(super) async fn load_or_close_handle(
         &self,
         access: &AccessRequest,
         (key, selector): (&str, VersionSelector<'_>),
@@ -154,22 +154,22 @@ impl SessionContext {
                 "the connection is encrypted, but RDMA READs would transfer the data unencrypted",
             ));
         }
-        let copies = &self.shared.copies;
+        let copies = &self.server.object_copies;
         let copy = copies.reserve(version.access().account(), version).await?;
-        let export = copy.load(&*self.shared.backend, version).await?;
+        let export = copy.load(&*self.server.backend, version).await?;
         let mut lease = CopyLease {
             copy: copy.clone(),
             grants: Vec::new(),
         };
         let (kind, mut digester) = if self.accepts_crc64 {
-            (TableKind::Crc64, Digester::Crc64(0))
+            (BlockChecksumKind::Crc64, Digester::Crc64(0))
         } else {
-            (TableKind::Blake3, Digester::Blake3(Box::default()))
+            (BlockChecksumKind::Blake3, Digester::Blake3(Box::default()))
         };
         // Loading may take minutes, so authorize again before the client gets the data.
         let authorize =
             || self.authorize_handle(id, version.access().bucket(), version.key.as_str());
-        let access = if connection.provider() == Provider::Shm {
+        let copy_access = if connection.provider() == Provider::Shm {
             authorize().await?;
             self.handles.attach_lease(id, lease)?;
             CopyAccess::Mapped {
@@ -180,32 +180,36 @@ impl SessionContext {
                 bytes: export.data().len() as u64,
             }
         } else {
-            let table = copy.table(export, kind).await?;
+            let table = copy.checksum_table(export, kind).await?;
             digester.update(&table);
             authorize().await?;
             let size = version.manifest.size as usize;
-            let access = CopyAccess::Granted {
-                data: self.grant(export.data(), size, &mut lease.grants)?,
-                table: self.grant(&table, table.len(), &mut lease.grants)?,
+            let granted_access = CopyAccess::Granted {
+                data: self.grant_read_access(export.data(), size, &mut lease.grants)?,
+                table: self.grant_read_access(&table, table.len(), &mut lease.grants)?,
                 table_digest: digester.finish(),
             };
             self.handles.attach_lease(id, lease)?;
-            access
+            granted_access
         };
         let seed = copy.seed;
-        Ok(Response::Loaded { kind, seed, access })
+        Ok(Response::Loaded {
+            kind,
+            seed,
+            access: copy_access,
+        })
     }
 
     /// Grants the client read access to the first `bytes` of `source`.
-    fn grant(
+    fn grant_read_access(
         &self,
         source: &Frozen,
         bytes: usize,
         grants: &mut Vec<ReadGrant>,
     ) -> Result<Vec<Remote>, Rejection> {
         let (connection, mut remotes) = (&self.sender.connection, Vec::new());
-        for start in (0..bytes).step_by(GRANT_BYTES) {
-            let range = start..bytes.min(start + GRANT_BYTES);
+        for start in (0..bytes).step_by(BYTES_PER_READ_GRANT) {
+            let range = start..bytes.min(start + BYTES_PER_READ_GRANT);
             let grant = connection.grant_read(source.clone(), range, WHILE_CONNECTED);
             let grant = grant.map_err(one_sided_unavailable_error)?;
             remotes.push(grant.remote());

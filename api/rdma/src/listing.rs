@@ -61,7 +61,7 @@ impl SessionContext {
                 start_after: start_after.take(),
                 limit,
             };
-            let page = listing::list_page(&*self.shared.backend, access_request, &request).await?;
+            let page = listing::list_page(&*self.server.backend, access_request, &request).await?;
             start_after = page.entries.last().map(|entry| entry.sort_key().to_owned());
             entries_sent += page.entries.len() as u64;
             for entry in page.entries {
@@ -109,7 +109,7 @@ impl SessionContext {
                 limit,
             };
             let page = listing::list_versions(
-                &*self.shared.backend,
+                &*self.server.backend,
                 access_request,
                 &request,
                 start_after.take(),
@@ -123,7 +123,7 @@ impl SessionContext {
             });
             entries_sent += page.entries.len() as u64;
             for entry in page.entries {
-                stream.push(to_wire_version(entry)).await?;
+                stream.push(to_wire_version_entry(entry)).await?;
             }
             if !page.is_truncated || entries_sent >= params.limit {
                 stream.flush().await?;
@@ -178,7 +178,7 @@ pub(super) fn invalid_continuation_token_error() -> Rejection {
 /// and the key. The two parts are S3's version id marker and key marker.
 fn encode_version_token(key: &str, version: Option<VersionRef>) -> String {
     match version {
-        Some(VersionRef::Id(id)) => format!("{} {key}", id.to_marker()),
+        Some(VersionRef::Id(id)) => format!("{} {key}", id.to_listing_marker()),
         _ => format!(" {key}"),
     }
 }
@@ -202,7 +202,7 @@ fn to_wire_entry(entry: ListEntry) -> Entry {
             modified_ms,
             checksums,
         }
-        | ListEntry::ObjectInClass {
+        | ListEntry::ObjectWithStorageClass {
             key,
             size,
             etag,
@@ -220,7 +220,7 @@ fn to_wire_entry(entry: ListEntry) -> Entry {
     }
 }
 
-fn to_wire_version(entry: VersionListEntry) -> VersionEntry {
+fn to_wire_version_entry(entry: VersionListEntry) -> VersionEntry {
     match entry {
         VersionListEntry::Version(index::VersionEntry {
             key,
@@ -285,7 +285,7 @@ pub(super) struct EntryStream<'a, E> {
     request_id: u32,
     follow_ups: &'a mut mpsc::Receiver<FollowUp>,
     /// Number of messages that may be sent before more credit is needed.
-    credit: u32,
+    message_credits: u32,
     entries: Vec<E>,
     buffered_bytes: usize,
 }
@@ -304,7 +304,7 @@ impl<'a, E: ListingEntry> EntryStream<'a, E> {
             context,
             request_id,
             follow_ups,
-            credit: 0,
+            message_credits: 0,
             entries: Vec::new(),
             buffered_bytes: 0,
         };
@@ -313,8 +313,8 @@ impl<'a, E: ListingEntry> EntryStream<'a, E> {
     }
 
     fn add_credit(&mut self, message_count: u32) {
-        self.credit = self
-            .credit
+        self.message_credits = self
+            .message_credits
             .saturating_add(message_count)
             .min(LIST_WINDOW_MAX);
     }
@@ -333,9 +333,9 @@ impl<'a, E: ListingEntry> EntryStream<'a, E> {
         if self.entries.is_empty() {
             return Ok(());
         }
-        while self.credit == 0 {
+        while self.message_credits == 0 {
             match timeout(
-                self.context.shared.idle_timeout.scaled(),
+                self.context.server.idle_timeout.scaled(),
                 self.follow_ups.recv(),
             )
             .await
@@ -351,7 +351,7 @@ impl<'a, E: ListingEntry> EntryStream<'a, E> {
                 Err(_) => return Err(SourceError::TimedOut.into()),
             }
         }
-        self.credit -= 1;
+        self.message_credits -= 1;
         self.buffered_bytes = 0;
         let message = E::to_message(self.request_id, std::mem::take(&mut self.entries));
         self.context

@@ -18,7 +18,9 @@ use tenfour_ops::transfer::AccessError;
 use tenfour_ops::users::ConfigRefresher;
 use tenfour_ops::{Backend, OpError, now_ms};
 use tenfour_rdma::{Connection, ConnectionError, OperationError, Received};
-use tenfour_types::native::login::{Secrets, SigningKey, TransportBinding, day_number};
+use tenfour_types::native::login::{
+    LoginSecrets, SigningKey, TransportBinding, parse_date_to_epoch_days,
+};
 use tenfour_types::native::{self, Greeting, LOGIN_TIMEOUT_MS, Login, LoginResponse, SessionKeys};
 use tenfour_types::{DecodeError, Scaled, Wire as _};
 use thiserror::Error;
@@ -106,7 +108,7 @@ impl Authenticator {
         let transport_binding = transport_binding.ok_or(LoginError::EncryptionDowngraded)?;
         match self.verify(&login, greetings, transport_binding).await {
             Ok((client, secrets)) => {
-                send_response(
+                send_login_response(
                     connection,
                     &LoginResponse::Accepted(secrets.gateway_proof()),
                 )
@@ -114,7 +116,7 @@ impl Authenticator {
                 Ok((client, secrets.session_keys()))
             }
             Err(error) => {
-                send_response(connection, &LoginResponse::Rejected(error)).await?;
+                send_login_response(connection, &LoginResponse::Rejected(error)).await?;
                 Err(LoginError::Rejected)
             }
         }
@@ -125,11 +127,11 @@ impl Authenticator {
         login: &Login,
         greetings: (&Greeting, &Greeting),
         transport_binding: TransportBinding,
-    ) -> Result<(Client, Secrets), native::Refusal> {
+    ) -> Result<(Client, LoginSecrets), native::Refusal> {
         let today = i64::try_from(now_ms() / MS_PER_DAY).unwrap_or(i64::MAX);
-        let is_date_recent =
-            day_number(&login.date).is_some_and(|day| (day - today).abs() <= DATE_SKEW_DAYS_MAX);
-        let are_login_fields_valid =
+        let is_date_recent = parse_date_to_epoch_days(&login.date)
+            .is_some_and(|day| (day - today).abs() <= DATE_SKEW_DAYS_MAX);
+        let are_format_date_and_region_valid =
             login.is_well_formed() && is_date_recent && login.region == self.region;
         let check_proof = |config: &Config| {
             self.check_proof(
@@ -137,7 +139,7 @@ impl Authenticator {
                 login,
                 greetings,
                 transport_binding,
-                are_login_fields_valid,
+                are_format_date_and_region_valid,
             )
         };
         if let Ok(client_and_secrets) = check_proof(&self.backend.config()) {
@@ -157,8 +159,8 @@ impl Authenticator {
         login: &Login,
         greetings: (&Greeting, &Greeting),
         transport_binding: TransportBinding,
-        are_login_fields_valid: bool,
-    ) -> Result<(Client, Secrets), Rejection> {
+        are_format_date_and_region_valid: bool,
+    ) -> Result<(Client, LoginSecrets), Rejection> {
         let (access_key, token) = login.credentials();
         let user = config
             .users
@@ -174,7 +176,7 @@ impl Authenticator {
             login.date.as_str(),
             login.region.as_str(),
         );
-        let secrets = Secrets::new(
+        let secrets = LoginSecrets::new(
             signing_key,
             greetings.0,
             greetings.1,
@@ -182,7 +184,7 @@ impl Authenticator {
             credential_scope,
         );
         let is_proof_valid = secrets.verify_client_proof(login.proof);
-        if !(is_proof_valid && are_login_fields_valid && known_secret.is_some()) {
+        if !(is_proof_valid && are_format_date_and_region_valid && known_secret.is_some()) {
             return Err(invalid_credentials_error());
         }
         let session = match token.filter(|_| user.is_none()) {
@@ -250,7 +252,7 @@ impl Client {
 
     /// Returns the name under which this client's resource usage is counted. All temporary
     /// credentials of a user or role share one name, and therefore the same limits.
-    pub(super) fn account(&self) -> String {
+    pub(super) fn accounting_name(&self) -> String {
         match self.session.as_ref().map(|session| &session.subject) {
             None => self.requester.access_key.clone(),
             Some(
@@ -269,7 +271,7 @@ impl Client {
     }
 }
 
-pub(super) async fn send_response(
+pub(super) async fn send_login_response(
     connection: &Connection,
     response: &LoginResponse,
 ) -> Result<(), OperationError> {

@@ -38,7 +38,7 @@ pub(super) struct ClientMemoryManager {
     private_pool_bytes: usize,
     max_private_pools: usize,
     private_pool_permits: Arc<Semaphore>,
-    private_pool_config: DomainConfig,
+    private_domain_config: DomainConfig,
 }
 
 impl ClientMemoryManager {
@@ -80,7 +80,7 @@ impl ClientMemoryManager {
             private_pool_bytes: config.shm_client_pool_bytes,
             max_private_pools,
             private_pool_permits: Arc::new(Semaphore::new(max_private_pools)),
-            private_pool_config,
+            private_domain_config: private_pool_config,
         })
     }
 
@@ -93,7 +93,7 @@ impl ClientMemoryManager {
             });
         }
         let permit = self.private_pool_permits.clone().try_acquire_owned().ok()?;
-        let domain = Domain::open(self.private_pool_config.clone());
+        let domain = Domain::open(self.private_domain_config.clone());
         let domain = domain
             .inspect_err(|error| tracing::warn!(%error, "failed to allocate a private memory pool for an shm client"))
             .ok()?;
@@ -152,7 +152,7 @@ impl Drop for ClientMemory {
 #[derive(Clone)]
 pub(super) struct ClientAllocator {
     pool: Pool,
-    user_share: Option<Arc<Semaphore>>,
+    user_share_permits: Option<Arc<Semaphore>>,
 }
 
 /// A charge against the user's share of the shared pool; `None` for a private pool.
@@ -169,9 +169,12 @@ pub(super) fn user_share_bytes(pool: &Pool) -> usize {
 }
 
 impl ClientAllocator {
-    /// `user_share` limits how much of a shared pool the user may hold.
+    /// `user_share_permits` limits how much of a shared pool the user may hold.
     pub(super) fn new(pool: Pool, user_share: Option<Arc<Semaphore>>) -> Self {
-        Self { pool, user_share }
+        Self {
+            pool,
+            user_share_permits: user_share,
+        }
     }
 
     /// Waits for a buffer. To avoid deadlock, the caller must not already hold a buffer from this
@@ -181,7 +184,7 @@ impl ClientAllocator {
         bytes: usize,
     ) -> Result<(Buffer, MemoryPermit), MemoryExhausted> {
         let lease_future = async {
-            let permit = match self.user_share.clone() {
+            let permit = match self.user_share_permits.clone() {
                 Some(user_share) => Some(
                     user_share
                         .acquire_many_owned(bytes_to_units(bytes))
@@ -200,7 +203,7 @@ impl ClientAllocator {
 
     /// Leases a buffer only if it is available now and no other request is waiting.
     pub(super) fn try_lease(&self, bytes: usize) -> Option<(Buffer, MemoryPermit)> {
-        let permit = match self.user_share.clone() {
+        let permit = match self.user_share_permits.clone() {
             Some(user_share) => Some(
                 user_share
                     .try_acquire_many_owned(bytes_to_units(bytes))

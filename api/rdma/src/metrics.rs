@@ -22,9 +22,9 @@ pub(super) struct RequestMetricsRecorder {
 }
 
 /// The outcome of a request, for metrics.
-pub(super) struct Outcome {
+pub(super) struct RequestOutcome {
     status: u16,
-    error: Option<String>,
+    error_code: Option<String>,
     bytes_sent: u64,
     time_to_first_byte: Duration,
 }
@@ -36,8 +36,8 @@ impl RequestMetricsRecorder {
         config: &Config,
     ) -> Self {
         let (bucket_name, _) = VersionSelector::split(&request.bucket);
-        let bucket_resource = native::buckets::parse_resource(bucket_name);
-        let counted_bucket_name = bucket_resource.unwrap_or(bucket_name);
+        let bucket_name_if_bucket_request = native::buckets::parse_bucket_field(bucket_name);
+        let counted_bucket_name = bucket_name_if_bucket_request.unwrap_or(bucket_name);
         let bucket_exists =
             |name: &str| BucketName::new(name).is_ok_and(|name| config.buckets.contains_key(&name));
         let has_bucket_counters =
@@ -48,7 +48,10 @@ impl RequestMetricsRecorder {
             _ => 0,
         };
         Self {
-            operation: Operation::from_native(&request.operation, bucket_resource.is_some()),
+            operation: Operation::from_native(
+                &request.operation,
+                bucket_name_if_bucket_request.is_some(),
+            ),
             bucket: has_bucket_counters
                 .then(|| request_counters.bucket_counters(counted_bucket_name, bucket_exists))
                 .flatten(),
@@ -71,7 +74,7 @@ impl RequestMetricsRecorder {
         &self,
         request_counters: &RequestCounters,
         started_at: Instant,
-        outcome: &Outcome,
+        outcome: &RequestOutcome,
         get_request_id: impl FnOnce() -> String,
     ) {
         let elapsed = started_at.elapsed();
@@ -79,10 +82,10 @@ impl RequestMetricsRecorder {
             operation: self.operation,
             transport: RequestTransport::Rdma,
             status: Some(outcome.status),
-            error: outcome.error.as_deref(),
+            error: outcome.error_code.as_deref(),
             time_to_first_byte: Some(outcome.time_to_first_byte),
             duration: elapsed,
-            bytes_received: if outcome.error.is_none() {
+            bytes_received: if outcome.error_code.is_none() {
                 self.bytes_received
             } else {
                 0
@@ -99,7 +102,7 @@ impl RequestMetricsRecorder {
     }
 }
 
-impl Outcome {
+impl RequestOutcome {
     pub(super) fn from_result(result: &Result<Response, Rejection>, started_at: Instant) -> Self {
         let (status, error, bytes_sent) = match result {
             Ok(Response::Read {
@@ -111,7 +114,7 @@ impl Outcome {
         };
         Self {
             status,
-            error,
+            error_code: error,
             bytes_sent,
             time_to_first_byte: started_at.elapsed(),
         }
@@ -135,8 +138,9 @@ mod tests {
 
     #[test]
     fn server_errors_are_distinguished_from_client_errors() {
-        let status_class =
-            |error: Rejection| Outcome::from_result(&Err(error), Instant::now()).status / 100;
+        let status_class = |error: Rejection| {
+            RequestOutcome::from_result(&Err(error), Instant::now()).status / 100
+        };
         assert_eq!(status_class(slow_down()), 5);
         assert_eq!(status_class(Rejection::new("NoSuchKey", "")), 4);
         assert_eq!(
@@ -144,7 +148,7 @@ mod tests {
             5
         );
         assert_eq!(
-            Outcome::from_result(&Ok(Response::Deleted), Instant::now()).status,
+            RequestOutcome::from_result(&Ok(Response::Deleted), Instant::now()).status,
             200
         );
     }

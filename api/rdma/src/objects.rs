@@ -14,7 +14,7 @@ use tenfour_ops::reading::{self, ObjectMetadata, ReadOutcome};
 use tenfour_ops::rejection::Rejection;
 use tenfour_ops::requester::AccessRequest;
 use tenfour_ops::transfer::{
-    BodySummary, Destination, OpenObject, PutResult, ReadError, ReadRange,
+    BodySummary, OpenObject, PutResult, ReadError, ReadRange, WriteDestination,
 };
 use tenfour_ops::{actions, attributes, condition_keys, retention};
 use tenfour_rdma::Remote;
@@ -23,7 +23,7 @@ use tenfour_types::native::{self, Content, ObjectInfo, Range, Read, Response, Ve
 use tenfour_types::{BucketName, ChecksumKind, Headers, ObjectKey, VersionRef};
 
 /// The checksum algorithm to use if the client specifies none.
-const DEFAULT_CHECKSUM: ChecksumKind = ChecksumKind::Crc64Nvme;
+const DEFAULT_CHECKSUM_KIND: ChecksumKind = ChecksumKind::Crc64Nvme;
 
 /// Builds an access request for a bucket, on behalf of this session's requester.
 pub(super) fn access_request(
@@ -127,7 +127,7 @@ pub(super) fn build_read_request(
     version_selector: VersionSelector<'_>,
     customer_key: Option<CustomerKey>,
 ) -> Result<reading::ReadRequest, Rejection> {
-    let to_etag_match = |tag| match tag {
+    let to_etag_match = |etag_condition| match etag_condition {
         native::Tag::Any => ETagMatch::Any,
         native::Tag::OneOf(etags) => ETagMatch::OneOf(etags),
     };
@@ -213,7 +213,7 @@ impl SessionContext {
         let access = &encryption::with_customer_key_conditions(access, state.customer_key.as_ref());
         let key = object_key(key)?;
         let read_request = build_read_request(read, version_selector, state.customer_key.take())?;
-        let backend = &*self.shared.backend;
+        let backend = &*self.server.backend;
         let outcome = match version_selector {
             VersionSelector::Handle(id) => {
                 let version = self
@@ -229,11 +229,11 @@ impl SessionContext {
             }),
             ReadOutcome::Open(requested_range, open_object) => {
                 let (part_count, range) = (
-                    reported_part_count(requested_range, open_object.part_count),
+                    part_count_if_part_requested(requested_range, open_object.part_count),
                     open_object.range,
                 );
                 let object_metadata = ObjectMetadata::from_open_object(open_object)
-                    .filter_for_requester(access, &self.shared.backend.config());
+                    .filter_for_requester(access, &self.server.backend.config());
                 let size = object_metadata.manifest.size;
                 let range = match requested_range {
                     ReadRange::Part(_) => range,
@@ -259,7 +259,7 @@ impl SessionContext {
     ) -> ObjectInfo {
         let mut object = object_info(object_metadata, part_count);
         if !may_reveal_checksums(
-            &*self.shared.backend,
+            &*self.server.backend,
             access,
             object_metadata.attributes.encryption.as_deref(),
         ) {
@@ -272,11 +272,11 @@ impl SessionContext {
         &self,
         access: &AccessRequest,
         (key, version_selector): (&str, VersionSelector<'_>),
-        request: (Read, Option<Remote>, bool),
+        read_params: (Read, Option<Remote>, bool),
         state: &mut RequestState,
     ) -> (Result<Response, Rejection>, FinalWrite) {
         match self
-            .read_into(access, (key, version_selector), request, state)
+            .read_into_client_buffer(access, (key, version_selector), read_params, state)
             .await
         {
             Ok((response, final_write)) => (Ok(response), final_write),
@@ -284,7 +284,7 @@ impl SessionContext {
         }
     }
 
-    async fn read_into(
+    async fn read_into_client_buffer(
         &self,
         access: &AccessRequest,
         (key, version_selector): (&str, VersionSelector<'_>),
@@ -301,7 +301,7 @@ impl SessionContext {
         let access = &encryption::with_customer_key_conditions(access, state.customer_key.as_ref());
         let key = object_key(key)?;
         let read_request = build_read_request(read, version_selector, state.customer_key.take())?;
-        let backend = &*self.shared.backend;
+        let backend = &*self.server.backend;
         let outcome = match version_selector {
             VersionSelector::Handle(id) => {
                 let version = self
@@ -350,12 +350,12 @@ impl SessionContext {
             attributes,
             version_id,
         }
-        .filter_for_requester(access, &self.shared.backend.config());
+        .filter_for_requester(access, &self.server.backend.config());
         Ok((
             Response::Read {
                 object: object_info(
                     &object_metadata,
-                    reported_part_count(requested_range, part_count),
+                    part_count_if_part_requested(requested_range, part_count),
                 ),
                 range,
                 digest,
@@ -385,15 +385,19 @@ impl SessionContext {
         let mut headers = validate_headers(headers)?;
         let precondition = from_wire_precondition(wire_precondition);
         let access = &access.with_condition_keys(condition_keys::from_precondition(&precondition));
-        retention::validate_lock_headers(&*self.shared.backend, access, &headers).await?;
+        retention::validate_lock_headers(&*self.server.backend, access, &headers).await?;
         let write_encryption =
-            WriteEncryption::new(&*self.shared.backend, access, requested_encryption).await?;
+            WriteEncryption::new(&*self.server.backend, access, requested_encryption).await?;
         write_encryption.add_to_headers(&mut headers);
         let key = object_key(key)?;
-        let access =
-            &reading::with_conditional_access(&*self.shared.backend, access, &key, &precondition)
-                .await?;
-        let destination = Destination::Object {
+        let access = &reading::with_precondition_permission(
+            &*self.server.backend,
+            access,
+            &key,
+            &precondition,
+        )
+        .await?;
+        let destination = WriteDestination::Object {
             key,
             headers,
             precondition,
@@ -402,7 +406,7 @@ impl SessionContext {
             let message = "A PUT creates a new version and cannot specify a version id.";
             return Err(Rejection::new("InvalidArgument", message));
         }
-        let checksum_kind = content.checksum_kind.unwrap_or(DEFAULT_CHECKSUM);
+        let checksum_kind = content.checksum_kind.unwrap_or(DEFAULT_CHECKSUM_KIND);
         let PutResult {
             summary,
             version_id,
@@ -435,7 +439,7 @@ impl SessionContext {
     pub(super) async fn store(
         &self,
         access: &AccessRequest,
-        (destination, write_encryption): (Destination, &WriteEncryption),
+        (destination, write_encryption): (WriteDestination, &WriteEncryption),
         content: Content,
         checksum_kind: ChecksumKind,
         state: &mut RequestState,
@@ -443,7 +447,7 @@ impl SessionContext {
         let expected_digests = ExpectedDigests::from_content(&content, checksum_kind)?;
         let mut body = Body::open(self, content, expected_digests, state)?;
         let store_result = write_encryption
-            .store(&*self.shared.backend, access, destination, &mut body)
+            .store(&*self.server.backend, access, destination, &mut body)
             .await;
         if store_result.is_err() {
             body.drain().await;
@@ -483,7 +487,7 @@ impl SessionContext {
         let DeleteOutcome {
             version_id,
             is_marker,
-        } = delete::delete_one(&*self.shared.backend, access, &deletion).await?;
+        } = delete::delete_one(&*self.server.backend, access, &deletion).await?;
         Ok(match version_selector {
             VersionSelector::None => Response::Deleted,
             _ => Response::VersionDeleted {
@@ -494,7 +498,7 @@ impl SessionContext {
     }
 }
 
-pub(super) fn reported_part_count(
+pub(super) fn part_count_if_part_requested(
     requested_range: ReadRange,
     part_count: Option<u32>,
 ) -> Option<u32> {

@@ -10,7 +10,7 @@
 
 use crate::context::{FinalWrite, RequestState, SessionContext};
 use crate::digest::Digester;
-use crate::direct::{DirectSession, byte_range, for_each_stripe, missing_runs};
+use crate::direct::{DirectSession, byte_range, for_each_stripe, undelivered_chunk_ranges};
 use crate::follow_up::FollowUp;
 use crate::writer::{ClientMemoryWriter, connection_lost_error};
 use bytes::Bytes;
@@ -22,7 +22,7 @@ use tenfour_ops::transport::Transports;
 use tenfour_rdma::Remote;
 use tenfour_types::Scaled;
 use tenfour_types::direct::{Chunk, ChunkGrant, Destination, DigestKind, NODE_ENDPOINTS_MAX};
-use tenfour_types::native::{ToClient, crc64_of_digest};
+use tenfour_types::native::{ToClient, extract_crc64};
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::timeout;
 
@@ -44,7 +44,7 @@ impl SessionContext {
             return Ok(([0; 32], None));
         }
         let mut writer = ClientMemoryWriter::new(self, destination, range_bytes, digester);
-        while writer.remaining() > 0 {
+        while writer.remaining_bytes() > 0 {
             writer.push(&next_data(body).await?).await?;
         }
         Ok(writer.finish())
@@ -76,11 +76,11 @@ impl SessionContext {
             },
             range_bytes,
             range_crc: AtomicU64::new(0),
-            has_node_delivered: AtomicBool::new(false),
+            has_any_node_delivered: AtomicBool::new(false),
         };
-        let transfer = |stripe| read.transfer(stripe);
+        let transfer = |stripe| read.transfer_stripe(stripe);
         Box::pin(for_each_stripe(body, &session.window, transfer)).await?;
-        if read.has_node_delivered.load(Ordering::Relaxed) {
+        if read.has_any_node_delivered.load(Ordering::Relaxed) {
             state.transports = Transports::direct();
         }
         match digester {
@@ -106,11 +106,11 @@ struct DirectRead<'a> {
     /// The CRC of the whole range, accumulated by `add_to_range_crc`. Valid only once all chunks
     /// are delivered, and only if their digests are CRCs.
     range_crc: AtomicU64,
-    has_node_delivered: AtomicBool,
+    has_any_node_delivered: AtomicBool,
 }
 
 impl DirectRead<'_> {
-    async fn transfer(&self, stripe: Box<dyn DirectStripe>) -> Result<(), Rejection> {
+    async fn transfer_stripe(&self, stripe: Box<dyn DirectStripe>) -> Result<(), Rejection> {
         let chunks = stripe.chunks();
         self.announce_nodes(&*stripe).await?;
         let mut grants = self.request_grants(chunks.to_vec()).await?;
@@ -125,7 +125,7 @@ impl DirectRead<'_> {
         let destinations: Vec<_> = grants.iter().map(to_destination).collect();
         let mut digests = stripe.deliver(&destinations, self.digest_kind).await;
         if digests.iter().any(Option::is_some) {
-            self.has_node_delivered.store(true, Ordering::Relaxed);
+            self.has_any_node_delivered.store(true, Ordering::Relaxed);
         }
 
         let failed_indexes: Vec<usize> = (0..chunks.len())
@@ -141,10 +141,10 @@ impl DirectRead<'_> {
                 grants[index] = grant;
             }
         }
-        for run in missing_runs(&digests) {
-            let mut source = stripe.read(byte_range(&chunks[run.clone()]));
+        for undelivered_indexes in undelivered_chunk_ranges(&digests) {
+            let mut source = stripe.read(byte_range(&chunks[undelivered_indexes.clone()]));
             let mut unsent_data = Bytes::new();
-            for index in run {
+            for index in undelivered_indexes {
                 let ChunkGrant::Gateway(destination) = grants[index] else {
                     return Err(mismatched_grants_error());
                 };
@@ -186,7 +186,7 @@ impl DirectRead<'_> {
         let mut follow_ups = self.follow_ups.lock().await;
         let id = self.request_id;
         self.send(&ToClient::Assign { id, chunks }).await?;
-        let idle_timeout = self.context.shared.idle_timeout.scaled();
+        let idle_timeout = self.context.server.idle_timeout.scaled();
         let Ok(Some(FollowUp::Grants(grants))) = timeout(idle_timeout, follow_ups.recv()).await
         else {
             // Close the queue, so that late grants are not mistaken for the response to the next
@@ -223,11 +223,12 @@ impl DirectRead<'_> {
         let chunk_bytes = u64::from(destination.bytes);
         let mut writer =
             ClientMemoryWriter::new(self.context, Some(destination), chunk_bytes, digester);
-        while writer.remaining() > 0 {
+        while writer.remaining_bytes() > 0 {
             if unsent_data.is_empty() {
                 *unsent_data = next_data(source).await?;
             }
-            let data = unsent_data.split_to(unsent_data.len().min(writer.remaining() as usize));
+            let data =
+                unsent_data.split_to(unsent_data.len().min(writer.remaining_bytes() as usize));
             writer.push(&data).await?;
         }
         let (digest, final_write) = writer.finish();
@@ -245,7 +246,7 @@ impl DirectRead<'_> {
     /// Adds the chunks' CRCs to `range_crc`. A CRC is linear: each chunk contributes its own CRC,
     /// shifted past the bytes that follow it. Stripes can therefore be added in any order.
     fn add_to_range_crc(&self, chunks: &[Chunk], digests: &[[u8; 32]]) {
-        for (chunk, crc) in chunks.iter().zip(digests.iter().map_while(crc64_of_digest)) {
+        for (chunk, crc) in chunks.iter().zip(digests.iter().map_while(extract_crc64)) {
             let following_bytes = self.range_bytes - chunk.offset - u64::from(chunk.bytes);
             self.range_crc
                 .fetch_xor(crc64_combine(crc, 0, following_bytes), Ordering::Relaxed);

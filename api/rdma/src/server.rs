@@ -1,8 +1,8 @@
 //! The RDMA listener: limits connections, assigns memory to each client, and runs the sessions.
 
 use crate::context::ServerState;
-use crate::copies::Copies;
-use crate::handle_limits::HandleAccounts;
+use crate::copies::ObjectCopies;
+use crate::handle_limits::HandleUsageTracker;
 use crate::login::{Authenticator, LoginError};
 use crate::memory::{ClientMemory, ClientMemoryManager, user_share_units};
 use crate::session::{Session, wait_for_stop};
@@ -100,12 +100,12 @@ impl RdmaServer {
             key_usage: KeyUsageRecorder::new(backend.clone(), &config.region),
             backend,
             users: ConnectedUsers::new(user_share_units(memory_manager.shared_domain.pool())),
-            handle_accounts: HandleAccounts::new(
+            handle_accounts: HandleUsageTracker::new(
                 config.handle_limits,
                 config.handle_counters.clone(),
             ),
-            copies: Copies::new(
-                config.handle_limits.loaded_bytes,
+            object_copies: ObjectCopies::new(
+                config.handle_limits.one_sided_memory_bytes,
                 memory_manager.shared_domain.pool().clone(),
                 config.handle_counters.clone(),
             ),
@@ -170,11 +170,15 @@ impl RdmaServer {
         let (config_sender, config_updates) = watch::channel(shared.backend.config());
         let config_watcher = tokio::spawn(watch_config(shared.backend.clone(), config_sender));
         let handle_accounts = shared.handle_accounts.clone();
-        let usage_reporter = tokio::spawn(handle_accounts.report_usage(shared.backend.clone()));
+        let usage_reporter =
+            tokio::spawn(handle_accounts.report_usage_loop(shared.backend.clone()));
         let (incoming_sender, mut incoming_receiver) = mpsc::channel(1);
         let mut accept_tasks = JoinSet::new();
         for listener in listeners {
-            accept_tasks.spawn(accept(listener, incoming_sender.clone()));
+            accept_tasks.spawn(forward_incoming_connections(
+                listener,
+                incoming_sender.clone(),
+            ));
         }
         let unauthenticated_peers =
             UnauthenticatedPeers::new(config.max_unauthenticated_connections);
@@ -194,7 +198,7 @@ impl RdmaServer {
             let Some((permit, client_memory)) =
                 permit.zip(memory.allocate_for_client(incoming.provider()))
             else {
-                if let Some(repeats) = log_limiter.admit(rejection_reason, Instant::now()) {
+                if let Some(repeats) = log_limiter.should_log(rejection_reason, Instant::now()) {
                     tracing::warn!(repeats, "rejected an RDMA client: {rejection_reason}");
                 }
                 sessions.spawn(incoming.reject());
@@ -214,7 +218,7 @@ impl RdmaServer {
                 accepts_crc64,
                 client_memory,
                 connection_permit: permit,
-                peer,
+                unauthenticated_peer: peer,
             };
             sessions.spawn(pending_client.run(
                 incoming,
@@ -230,7 +234,10 @@ impl RdmaServer {
     }
 }
 
-async fn accept(mut listener: Listener, sender: mpsc::Sender<IncomingConnection>) {
+async fn forward_incoming_connections(
+    mut listener: Listener,
+    sender: mpsc::Sender<IncomingConnection>,
+) {
     while let Ok(incoming) = listener.accept().await {
         if sender.send(incoming).await.is_err() {
             return;
@@ -247,7 +254,7 @@ struct PendingClient {
     client_memory: ClientMemory,
     connection_permit: OwnedSemaphorePermit,
     /// Counts this client against the limit on unauthenticated connections, until it has logged in.
-    peer: UnauthenticatedPeer,
+    unauthenticated_peer: UnauthenticatedPeer,
 }
 
 impl PendingClient {
@@ -268,7 +275,11 @@ impl PendingClient {
             &self.client_memory.domain,
             server_greeting.encode().to_vec(),
         );
-        let connection = match self.peer.unless_evicted(accept_future).await {
+        let connection = match self
+            .unauthenticated_peer
+            .unless_evicted(accept_future)
+            .await
+        {
             Some(Ok(connection)) => connection,
             Some(Err(error)) => {
                 return tracing::debug!(%error, "failed to accept an RDMA client connection");
@@ -287,13 +298,13 @@ impl PendingClient {
             &is_authenticated,
         );
         let session = tokio::select! {
-            session = self.peer.unless_evicted(authenticate_future) => session.flatten(),
+            session = self.unauthenticated_peer.unless_evicted(authenticate_future) => session.flatten(),
             () = wait_for_stop(&mut stop_receiver) => None,
         };
         let Self {
             client_memory,
             connection_permit: permit,
-            peer,
+            unauthenticated_peer: peer,
             ..
         } = self;
         drop(peer);

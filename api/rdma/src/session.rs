@@ -5,13 +5,13 @@
 //! response, because such a frame comes from an impostor or from a faulty client.
 
 use crate::channel::MessageSender;
-use crate::context::{FinalWrite, RequestState, ServerState, SessionContext, SlotRequest};
+use crate::context::{FinalWrite, OccupiedSlot, RequestState, ServerState, SessionContext};
 use crate::direct::DirectSession;
 use crate::follow_up::{FollowUp, FollowUpKind};
 use crate::handle_table::HandleTable;
 use crate::login::{Client, expired_token_error};
 use crate::memory::{ClientAllocator, ClientMemory};
-use crate::slots::Slots;
+use crate::slots::RequestSlots;
 use parking_lot::Mutex;
 use std::collections::hash_map::Entry;
 use std::net::{IpAddr, Ipv4Addr, TcpStream};
@@ -21,8 +21,8 @@ use tenfour_metadata_client::api::Config;
 use tenfour_ops::rejection::{Rejection, Retry, slow_down};
 use tenfour_rdma::{Connection, ConnectionError, OperationError, Provider, Received};
 use tenfour_types::native::{
-    self, CustomerKey, FrameError, Opener, Operation, REQUESTS_MAX, Request, Response,
-    SESSION_MS_MAX, SHUTTING_DOWN_MESSAGE, SessionKeys, ToClient, ToGateway, TransferMode,
+    self, CustomerKey, FrameError, FrameVerifier, Operation, REQUESTS_MAX, Request, Response,
+    SESSION_LIFETIME_MS_MAX, SHUTTING_DOWN_MESSAGE, SessionKeys, ToClient, ToGateway, TransferMode,
     VersionSelector, Welcome, slot_body_offset,
 };
 use tenfour_types::{DecodeError, Scaled};
@@ -60,13 +60,13 @@ enum SessionEnd {
 pub(super) struct Session {
     context: Arc<SessionContext>,
     client: Client,
-    frame_opener: Opener,
-    tasks: JoinSet<()>,
+    frame_verifier: FrameVerifier,
+    request_tasks: JoinSet<()>,
     is_stopping: bool,
 }
 
 /// Returns the policy condition keys that all requests on a connection share.
-fn condition_keys(connection: &Connection) -> Vec<(String, String)> {
+fn connection_condition_keys(connection: &Connection) -> Vec<(String, String)> {
     let source_ip = if connection.provider() == Provider::Shm {
         Some(IpAddr::from(Ipv4Addr::LOCALHOST))
     } else {
@@ -105,14 +105,15 @@ impl Session {
         supports_direct_reads: bool,
     ) -> Option<Self> {
         let sender = MessageSender::new(connection.clone(), keys.to_client);
-        let Some(user_connection) = server.users.register_connection(&client.account()) else {
+        let Some(user_connection) = server.users.register_connection(&client.accounting_name())
+        else {
             send_close_notice(&sender, slow_down()).await;
             return None;
         };
         let has_private_pool = connection.provider() == Provider::Shm;
         let user_share = (!has_private_pool).then(|| user_connection.memory_permits.clone());
         let allocator = ClientAllocator::new(memory.pool().clone(), user_share);
-        let (slots, granted_slots) = Slots::grant(connection.clone(), &allocator);
+        let (slots, granted_slots) = RequestSlots::create_and_grant(connection.clone(), &allocator);
         let welcome = Welcome {
             slots: granted_slots,
             requests_max: REQUESTS_MAX as u32,
@@ -129,28 +130,28 @@ impl Session {
         }
         sender.send(&ToClient::Welcome(welcome)).await.ok()?;
         let context = SessionContext {
-            shared: server,
+            server,
             requester: client
                 .requester
                 .clone()
-                .with_condition_keys(condition_keys(&connection)),
+                .with_condition_keys(connection_condition_keys(&connection)),
             sender,
             allocator,
             accepts_crc64,
             direct,
             part_list_permits: Semaphore::new(super::uploads::CONCURRENT_PART_LISTS_MAX),
-            slots,
+            request_slots: slots,
             handles: HandleTable::default(),
             in_flight: Mutex::default(),
             user_connection,
         };
-        let frame_opener = Opener::new(keys.to_gateway);
+        let frame_opener = FrameVerifier::new(keys.to_gateway);
         let context = Arc::new(context);
         Some(Self {
             context,
             client,
-            frame_opener,
-            tasks: JoinSet::new(),
+            frame_verifier: frame_opener,
+            request_tasks: JoinSet::new(),
             is_stopping: false,
         })
     }
@@ -163,13 +164,13 @@ impl Session {
         config_updates: watch::Receiver<Arc<Config>>,
     ) {
         let connection_id = self.context.sender.connection.id();
-        let mut review_task = JoinSet::new();
-        review_task.spawn(self.context.clone().review_handles(config_updates.clone()));
+        let mut handle_review_task = JoinSet::new();
+        handle_review_task.spawn(self.context.clone().review_handles(config_updates.clone()));
         let end_reason = self.serve(stop_receiver, config_updates).await;
-        review_task.shutdown().await;
+        handle_review_task.shutdown().await;
         // Abort running requests. A metadata commit that was already sent is not affected, since it
         // runs in its own task.
-        self.tasks.shutdown().await;
+        self.request_tasks.shutdown().await;
         self.context.handles.clear();
         match end_reason {
             SessionEnd::Terminated(error) => {
@@ -203,18 +204,19 @@ impl Session {
         mut config_updates: watch::Receiver<Arc<Config>>,
     ) -> SessionEnd {
         let connection = self.context.sender.connection.clone();
-        let mut max_age_timer = std::pin::pin!(sleep(Duration::from_millis(SESSION_MS_MAX)));
+        let mut max_age_timer =
+            std::pin::pin!(sleep(Duration::from_millis(SESSION_LIFETIME_MS_MAX)));
         let mut shutdown_deadline = std::pin::pin!(sleep(Duration::MAX));
         let mut expiry_timer =
             std::pin::pin!(sleep(self.client.time_to_expiry().unwrap_or(Duration::MAX)));
         loop {
             let result = tokio::select! {
-                received = connection.recv(), if self.tasks.len() < TASKS_MAX => match received {
+                received = connection.recv(), if self.request_tasks.len() < TASKS_MAX => match received {
                     Ok(Received::Message(frame)) => self.handle_message(&frame),
-                    Ok(Received::Immediate { value, bytes }) => self.handle_slot(value, bytes).await,
+                    Ok(Received::Immediate { value, bytes }) => self.handle_slot_write(value, bytes).await,
                     Err(error) => Err(error.into()),
                 },
-                Some(join_result) = self.tasks.join_next() => match join_result {
+                Some(join_result) = self.request_tasks.join_next() => match join_result {
                     Err(error) if error.is_panic() => Err(SessionEnd::HandlerPanicked),
                     _ => Ok(()),
                 },
@@ -222,13 +224,13 @@ impl Session {
                 // may be older than the one that this session logged in with.
                 Ok(()) = config_updates.changed() => {
                     config_updates.mark_unchanged();
-                    self.check_still_authorized(&self.context.shared.backend.config())
+                    self.check_still_authorized(&self.context.server.backend.config())
                 }
                 () = &mut max_age_timer => Err(SessionEnd::Terminated(Rejection::new("ExpiredToken", "The session has reached its maximum age. Reconnect."))),
                 () = &mut expiry_timer => Err(SessionEnd::Terminated(expired_token_error())),
                 () = wait_for_stop(&mut stop_receiver), if !self.is_stopping => {
                     self.is_stopping = true;
-                    shutdown_deadline.as_mut().reset(tokio::time::Instant::now() + self.context.shared.shutdown_timeout.scaled());
+                    shutdown_deadline.as_mut().reset(tokio::time::Instant::now() + self.context.server.shutdown_timeout.scaled());
                     Ok(())
                 }
                 () = &mut shutdown_deadline, if self.is_stopping => Err(SessionEnd::Terminated(shutting_down_error())),
@@ -236,7 +238,7 @@ impl Session {
             if let Err(end_reason) = result {
                 return end_reason;
             }
-            if self.is_stopping && self.tasks.is_empty() {
+            if self.is_stopping && self.request_tasks.is_empty() {
                 return SessionEnd::Terminated(shutting_down_error());
             }
         }
@@ -250,7 +252,7 @@ impl Session {
     }
 
     fn handle_message(&mut self, frame: &[u8]) -> Result<(), SessionEnd> {
-        let (message, trailing_bytes) = self.frame_opener.open(frame)?;
+        let (message, trailing_bytes) = self.frame_verifier.open(frame)?;
         if !trailing_bytes.is_empty() {
             return Err(SessionEnd::Protocol("trailing bytes after a message"));
         }
@@ -290,8 +292,12 @@ impl Session {
         }
     }
 
-    async fn handle_slot(&mut self, slot_index: u32, frame_len: u32) -> Result<(), SessionEnd> {
-        let sealed_slot = self.context.slots.seal(slot_index).await;
+    async fn handle_slot_write(
+        &mut self,
+        slot_index: u32,
+        frame_len: u32,
+    ) -> Result<(), SessionEnd> {
+        let sealed_slot = self.context.request_slots.seal(slot_index).await;
         let sealed_slot = sealed_slot.ok_or(SessionEnd::Protocol(
             "the client wrote to a request slot that was not granted to it",
         ))?;
@@ -300,9 +306,9 @@ impl Session {
             .ok_or(SessionEnd::Protocol(
                 "the client's write is larger than the request slot",
             ))?;
-        let (message, _) = self.frame_opener.open(frame)?;
+        let (message, _) = self.frame_verifier.open(frame)?;
         let body_start = slot_body_offset(message.len());
-        let (request_id, request, key) = match native::request::decode(message)? {
+        let (request_id, request, sse_c_key) = match native::request::decode(message)? {
             ToGateway::Request { id, request } => (id, request, None),
             ToGateway::RequestWithKey { id, request, key } => (id, request, Some(key)),
             _ => return Err(SessionEnd::Protocol("the slot does not contain a request")),
@@ -315,29 +321,34 @@ impl Session {
         if content_range.start > content_range.end {
             return Err(SessionEnd::Protocol("the request in the slot is truncated"));
         }
-        let slot_request = SlotRequest {
+        let slot_request = OccupiedSlot {
             index: slot_index as u16,
             buffer: sealed_slot.into_buffer(),
             content_range,
         };
-        self.handle_request(request_id, (request, key), Some(slot_request))
+        self.handle_request(request_id, (request, sse_c_key), Some(slot_request))
     }
 
     fn handle_request(
         &mut self,
         request_id: u32,
-        (request, key): (Request, Option<CustomerKey>),
-        slot_request: Option<SlotRequest>,
+        (request, sse_c_key): (Request, Option<CustomerKey>),
+        slot_request: Option<OccupiedSlot>,
     ) -> Result<(), SessionEnd> {
         let follow_up_kind = FollowUpKind::for_operation(&request.operation);
-        self.spawn_request(request_id, (request, key), slot_request, follow_up_kind)
+        self.spawn_request(
+            request_id,
+            (request, sse_c_key),
+            slot_request,
+            follow_up_kind,
+        )
     }
 
     fn spawn_request(
         &mut self,
         request_id: u32,
-        (request, key): (Request, Option<CustomerKey>),
-        slot_request: Option<SlotRequest>,
+        (request, sse_c_key): (Request, Option<CustomerKey>),
+        slot_request: Option<OccupiedSlot>,
         follow_up_kind: Option<FollowUpKind>,
     ) -> Result<(), SessionEnd> {
         let (follow_up_sender, follow_up_receiver) = match follow_up_kind {
@@ -367,7 +378,7 @@ impl Session {
                 follow_ups: follow_up_receiver,
                 ..RequestState::new(request_id, slot_request)
             };
-            if request.bucket == native::batch::PROBE_RESOURCE {
+            if request.bucket == native::batch::PROBE_BUCKET_NAME {
                 return context.finish(state, Ok(Response::BatchDone), None).await;
             }
             if let Err(error) = context.start_request(&mut state, &request) {
@@ -386,15 +397,15 @@ impl Session {
                     .finish(state, Err(shutting_down_error()), None)
                     .await;
             }
-            match context.validate_customer_key(&request, key) {
-                Ok(key) => state.customer_key = key,
+            match context.validate_customer_key(&request, sse_c_key) {
+                Ok(sse_c_key) => state.customer_key = sse_c_key,
                 Err(error) => return context.finish(state, Err(error), None).await,
             }
             let (result, final_write) = context.dispatch(request, &mut state).await;
             context.finish(state, result, final_write).await;
             drop(permit);
         };
-        self.tasks.spawn(task);
+        self.request_tasks.spawn(task);
         Ok(())
     }
 
@@ -433,10 +444,11 @@ impl SessionContext {
             expected_owner,
             operation,
         } = request;
-        if let Some(bucket_name) = native::buckets::parse_resource(&bucket) {
-            let bucket_ref = (bucket_name, expected_owner.as_deref());
+        if let Some(bucket_name) = native::buckets::parse_bucket_field(&bucket) {
+            let bucket_and_expected_owner = (bucket_name, expected_owner.as_deref());
             return (
-                Box::pin(self.handle_bucket_request(bucket_ref, operation, state)).await,
+                Box::pin(self.handle_bucket_request(bucket_and_expected_owner, operation, state))
+                    .await,
                 None,
             );
         }
@@ -453,8 +465,9 @@ impl SessionContext {
         // largest of these futures.
         let result = match operation {
             Operation::Get { read, destination } | Operation::GetCrc64 { read, destination } => {
-                let request = (read, destination, uses_crc64);
-                return Box::pin(self.get(&access, (&key, version_selector), request, state)).await;
+                let read_params = (read, destination, uses_crc64);
+                return Box::pin(self.get(&access, (&key, version_selector), read_params, state))
+                    .await;
             }
             Operation::GetMany { count, .. } if version_selector == VersionSelector::Open(None) => {
                 Box::pin(self.open_many(&access, count, state)).await
@@ -472,7 +485,8 @@ impl SessionContext {
                 _ => Box::pin(self.head(&access, (&key, version_selector), read, state)).await,
             },
             Operation::Handle(operation) => {
-                Box::pin(self.handle_operation(&access, (&key, version_selector), operation)).await
+                Box::pin(self.load_or_close_handle(&access, (&key, version_selector), operation))
+                    .await
             }
             Operation::Put {
                 headers,
@@ -529,7 +543,7 @@ impl SessionContext {
                 full_object,
                 size,
             } => {
-                let params = super::uploads::CompletionParams {
+                let params = super::uploads::CompleteUploadParams {
                     part_count: count,
                     precondition,
                     checksum,

@@ -9,27 +9,30 @@ use crate::memory::ClientAllocator;
 use parking_lot::Mutex;
 use std::time::Duration;
 use tenfour_rdma::{Buffer, Connection, Grant, Open, SealedBuffer};
-use tenfour_types::native::{SESSION_MS_MAX, SLOT_BYTES, SLOTS_MAX, Slot};
+use tenfour_types::native::{REQUEST_SLOT_BYTES, RequestSlot, SESSION_LIFETIME_MS_MAX, SLOTS_MAX};
 
 /// Lifetime of a slot's grant, chosen to outlast any session.
-const GRANT_TTL: Duration = Duration::from_millis(SESSION_MS_MAX + 3_600_000);
+const GRANT_TTL: Duration = Duration::from_millis(SESSION_LIFETIME_MS_MAX + 3_600_000);
 
-pub(super) struct Slots {
+pub(super) struct RequestSlots {
     connection: Connection,
     grants: Mutex<Vec<Option<Grant<Open>>>>,
 }
 
-impl Slots {
+impl RequestSlots {
     /// Creates a session's slots and grants them to the client: as many as spare memory allows,
     /// possibly none.
-    pub(super) fn grant(connection: Connection, allocator: &ClientAllocator) -> (Self, Vec<Slot>) {
+    pub(super) fn create_and_grant(
+        connection: Connection,
+        allocator: &ClientAllocator,
+    ) -> (Self, Vec<RequestSlot>) {
         let slots = Self {
             connection,
             grants: Mutex::default(),
         };
         let mut granted_slots = Vec::new();
         for index in 0..SLOTS_MAX {
-            let Some(mut buffer) = allocator.try_lease_slot(SLOT_BYTES) else {
+            let Some(mut buffer) = allocator.try_lease_slot(REQUEST_SLOT_BYTES) else {
                 break;
             };
             // Zero the buffer, which may hold other clients' data. Once is enough, because from now
@@ -53,12 +56,12 @@ impl Slots {
     }
 
     /// Grants a slot again; `None` when the connection is broken.
-    pub(super) fn regrant(&self, index: u16, buffer: Buffer) -> Option<Slot> {
+    pub(super) fn regrant(&self, index: u16, buffer: Buffer) -> Option<RequestSlot> {
         let grant = self
             .connection
-            .grant_write(buffer, 0..SLOT_BYTES, GRANT_TTL)
+            .grant_write(buffer, 0..REQUEST_SLOT_BYTES, GRANT_TTL)
             .ok()?;
-        let slot = Slot {
+        let slot = RequestSlot {
             index,
             remote: grant.remote(),
         };

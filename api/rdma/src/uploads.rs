@@ -10,8 +10,8 @@ use tenfour_ops::checksum::is_combinable;
 use tenfour_ops::encryption::WriteEncryption;
 use tenfour_ops::rejection::{Rejection, slow_down};
 use tenfour_ops::requester::AccessRequest;
-use tenfour_ops::transfer::{BodySummary, Destination, SourceError};
-use tenfour_ops::upload::{self, Completion, ListedPart};
+use tenfour_ops::transfer::{BodySummary, SourceError, WriteDestination};
+use tenfour_ops::upload::{self, CompleteUploadRequest, ListedPart};
 use tenfour_ops::{OpError, condition_keys, retention};
 use tenfour_types::limits::PARTS_MAX;
 use tenfour_types::native::{
@@ -25,7 +25,7 @@ use tokio::time::timeout;
 pub(super) const CONCURRENT_PART_LISTS_MAX: usize = 4;
 
 /// The parameters of CompleteUpload, except for the parts.
-pub(super) struct CompletionParams {
+pub(super) struct CompleteUploadParams {
     pub(super) part_count: u32,
     pub(super) precondition: native::Precondition,
     pub(super) checksum: Option<Checksum>,
@@ -71,12 +71,12 @@ impl SessionContext {
             encryption::take_requested_encryption(&mut headers, state.customer_key.take())?;
         let headers = validate_headers(headers)?;
         let key = object_key(key)?;
-        retention::validate_lock_headers(&*self.shared.backend, access_request, &headers).await?;
+        retention::validate_lock_headers(&*self.server.backend, access_request, &headers).await?;
         let write_encryption =
-            WriteEncryption::new(&*self.shared.backend, access_request, requested_encryption)
+            WriteEncryption::new(&*self.server.backend, access_request, requested_encryption)
                 .await?;
         let upload_id = upload::create(
-            &*self.shared.backend,
+            &*self.server.backend,
             access_request,
             &key,
             headers,
@@ -107,7 +107,7 @@ impl SessionContext {
         let access_request =
             encryption::with_customer_key_conditions(access_request, state.customer_key.as_ref());
         let access_request =
-            &upload::with_upload_context(&*self.shared.backend, access_request, key, upload_id)
+            &upload::with_upload_context(&*self.server.backend, access_request, key, upload_id)
                 .await;
         let (key, upload_id) = (object_key(key)?, parse_upload_id(upload_id)?);
         if !(1..=PARTS_MAX).contains(&part_number) {
@@ -115,7 +115,7 @@ impl SessionContext {
             return Err(Rejection::new("InvalidArgument", message));
         }
         let upload_view =
-            upload::list_parts(&*self.shared.backend, access_request, &key, upload_id, 0, 1)
+            upload::list_parts(&*self.server.backend, access_request, &key, upload_id, 0, 1)
                 .await?
                 .upload;
         let requested_kind = content
@@ -125,13 +125,13 @@ impl SessionContext {
             .or(content.checksum_kind);
         let checksum_kind = upload::part_checksum_kind(&upload_view, requested_kind)?;
         let write_encryption = WriteEncryption::for_part(
-            &*self.shared.backend,
+            &*self.server.backend,
             access_request,
             &upload_view.headers,
             state.customer_key.take(),
         )
         .await?;
-        let destination = Destination::Part {
+        let destination = WriteDestination::Part {
             key,
             upload: upload_id,
             number: part_number,
@@ -154,8 +154,8 @@ impl SessionContext {
         access_request: &AccessRequest,
         (key, version_selector): (&str, VersionSelector<'_>),
         upload_id: &str,
-        params: CompletionParams,
-        parts: Vec<NamedPart>,
+        params: CompleteUploadParams,
+        first_parts: Vec<NamedPart>,
         state: &mut RequestState,
     ) -> Result<Response, Rejection> {
         let precondition = from_wire_precondition(params.precondition);
@@ -167,30 +167,30 @@ impl SessionContext {
             &Headers::default(),
         );
         let access_request =
-            upload::with_upload_context(&*self.shared.backend, access_request, key, upload_id)
+            upload::with_upload_context(&*self.server.backend, access_request, key, upload_id)
                 .await;
         let access_request =
             &access_request.with_condition_keys(condition_keys::from_precondition(&precondition));
         let (key, upload_id) = (object_key(key)?, parse_upload_id(upload_id)?);
         if params.part_count == 0
             || params.part_count > PARTS_MAX
-            || parts.len() > params.part_count as usize
+            || first_parts.len() > params.part_count as usize
         {
             let message = "You must specify at least one part, and at most 10,000.";
             return Err(Rejection::new("InvalidRequest", message));
         }
-        let parts = self
-            .receive_part_list(params.part_count as usize, parts, state)
+        let first_parts = self
+            .receive_part_list(params.part_count as usize, first_parts, state)
             .await?;
-        let completion = Completion {
-            parts: parts.into_iter().map(to_listed_part).collect(),
+        let completion = CompleteUploadRequest {
+            parts: first_parts.into_iter().map(to_listed_part).collect(),
             precondition,
             checksum: params.checksum,
             is_full_object_checksum: params.is_full_object_checksum,
             size: params.size,
         };
         let completed_upload = upload::complete(
-            &*self.shared.backend,
+            &*self.server.backend,
             access_request,
             &key,
             upload_id,
@@ -233,7 +233,7 @@ impl SessionContext {
             .try_acquire()
             .map_err(|_| slow_down())?;
         while parts.len() < part_count {
-            match timeout(self.shared.idle_timeout.scaled(), follow_ups.recv()).await {
+            match timeout(self.server.idle_timeout.scaled(), follow_ups.recv()).await {
                 Ok(Some(FollowUp::Parts(more_parts)))
                     if !more_parts.is_empty() && more_parts.len() <= PARTS_PER_MESSAGE_MAX =>
                 {
@@ -272,10 +272,10 @@ impl SessionContext {
             &Headers::default(),
         );
         let access_request =
-            &upload::with_upload_context(&*self.shared.backend, access_request, key, upload_id)
+            &upload::with_upload_context(&*self.server.backend, access_request, key, upload_id)
                 .await;
         upload::abort(
-            &*self.shared.backend,
+            &*self.server.backend,
             access_request,
             &object_key(key)?,
             parse_upload_id(upload_id)?,

@@ -61,9 +61,9 @@ impl ConnectedUsers {
     }
 
     /// Registers a connection of a user; `None` if the user has too many.
-    pub(super) fn register_connection(&self, access_key: &str) -> Option<UserConnection> {
+    pub(super) fn register_connection(&self, user: &str) -> Option<UserConnection> {
         let mut limits_by_user = self.limits.lock();
-        let user_limits = match limits_by_user.get(access_key).and_then(Weak::upgrade) {
+        let user_limits = match limits_by_user.get(user).and_then(Weak::upgrade) {
             Some(user_limits) => user_limits,
             None => {
                 limits_by_user.retain(|_, user_limits| user_limits.strong_count() > 0);
@@ -72,7 +72,7 @@ impl ConnectedUsers {
                     request_permits: Arc::new(Semaphore::new(REQUESTS_PER_USER_MAX)),
                     connection_count: AtomicUsize::new(0),
                 });
-                limits_by_user.insert(access_key.to_owned(), Arc::downgrade(&user_limits));
+                limits_by_user.insert(user.to_owned(), Arc::downgrade(&user_limits));
                 user_limits
             }
         };

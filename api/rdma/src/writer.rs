@@ -8,7 +8,7 @@ use tenfour_ops::OpError;
 use tenfour_ops::rejection::{Rejection, slow_down};
 use tenfour_ops::transfer::ReadError;
 use tenfour_rdma::{Buffer, Completion, OperationError, Remote};
-use tenfour_types::native::{CHUNK_BYTES, CHUNKS_OPEN_MAX};
+use tenfour_types::native::{CHUNK_BYTES, GRANTED_CHUNKS_MAX};
 
 /// Writes a GET's data into the client's memory. The data is copied once into the server's
 /// registered memory, and hashed there.
@@ -18,7 +18,7 @@ pub(crate) struct ClientMemoryWriter<'a> {
     total_bytes: u64,
     /// Bytes copied into chunks, including the current one.
     copied_bytes: u64,
-    chunk: Option<Chunk>,
+    current_chunk: Option<Chunk>,
     /// Posted WRITEs, oldest first.
     pending_writes: VecDeque<(Completion<()>, MemoryPermit)>,
     pub(crate) digester: Digester,
@@ -28,7 +28,7 @@ struct Chunk {
     buffer: Buffer,
     permit: MemoryPermit,
     filled_bytes: usize,
-    offset: u64,
+    destination_offset: u64,
 }
 
 impl<'a> ClientMemoryWriter<'a> {
@@ -43,31 +43,31 @@ impl<'a> ClientMemoryWriter<'a> {
             destination,
             total_bytes: bytes,
             copied_bytes: 0,
-            chunk: None,
+            current_chunk: None,
             pending_writes: VecDeque::new(),
             digester,
         }
     }
 
-    pub(crate) fn remaining(&self) -> u64 {
+    pub(crate) fn remaining_bytes(&self) -> u64 {
         self.total_bytes - self.copied_bytes
     }
 
     pub(crate) async fn push(&mut self, mut data: &[u8]) -> Result<(), Rejection> {
         while !data.is_empty() {
-            if self.remaining() == 0 {
+            if self.remaining_bytes() == 0 {
                 return Err(ReadError::Unavailable(
                     "the object has more bytes than expected".to_owned(),
                 )
                 .into());
             }
-            let mut chunk = match self.chunk.take() {
+            let mut chunk = match self.current_chunk.take() {
                 Some(chunk) if chunk.filled_bytes < chunk.buffer.len() => chunk,
                 previous_chunk => {
                     if let Some(previous_chunk) = previous_chunk {
                         self.post(previous_chunk).await?;
                     }
-                    self.next_chunk().await?
+                    self.allocate_chunk().await?
                 }
             };
             let free_space = chunk
@@ -81,7 +81,7 @@ impl<'a> ClientMemoryWriter<'a> {
             self.digester.update(fitting_data);
             chunk.filled_bytes += fitting_data.len();
             self.copied_bytes += fitting_data.len() as u64;
-            self.chunk = Some(chunk);
+            self.current_chunk = Some(chunk);
             data = rest;
         }
         Ok(())
@@ -89,20 +89,20 @@ impl<'a> ClientMemoryWriter<'a> {
 
     /// Leases a buffer for the next chunk. If no buffer is free, waits for this GET's own WRITEs to
     /// complete. Waits for other requests to free memory only when this GET has no WRITE in flight.
-    async fn next_chunk(&mut self) -> Result<Chunk, Rejection> {
-        let chunk_len = usize::try_from(self.remaining())
+    async fn allocate_chunk(&mut self) -> Result<Chunk, Rejection> {
+        let chunk_len = usize::try_from(self.remaining_bytes())
             .unwrap_or(usize::MAX)
             .min(CHUNK_BYTES);
         let offset = self.copied_bytes;
         loop {
-            if self.pending_writes.len() < CHUNKS_OPEN_MAX
+            if self.pending_writes.len() < GRANTED_CHUNKS_MAX
                 && let Some((buffer, permit)) = self.context.allocator.try_lease(chunk_len)
             {
                 return Ok(Chunk {
                     buffer,
                     permit,
                     filled_bytes: 0,
-                    offset,
+                    destination_offset: offset,
                 });
             }
             let Some((completion, permit)) = self.pending_writes.pop_front() else {
@@ -116,7 +116,7 @@ impl<'a> ClientMemoryWriter<'a> {
                     buffer,
                     permit,
                     filled_bytes: 0,
-                    offset,
+                    destination_offset: offset,
                 });
             };
             completion.await.map_err(connection_lost_error)?;
@@ -141,14 +141,14 @@ impl<'a> ClientMemoryWriter<'a> {
 
     fn remote_range(&self, chunk: &Chunk) -> Option<Remote> {
         self.destination?.subrange(
-            u32::try_from(chunk.offset).ok()?,
+            u32::try_from(chunk.destination_offset).ok()?,
             u32::try_from(chunk.buffer.len()).ok()?,
         )
     }
 
     /// Posts the last chunk, and waits until the data is in the client's memory.
     pub(crate) async fn flush(mut self) -> Result<(), Rejection> {
-        if let Some(chunk) = self.chunk.take() {
+        if let Some(chunk) = self.current_chunk.take() {
             self.post(chunk).await?;
         }
         // WRITEs complete in order, so it is enough to wait for the last one.
@@ -161,7 +161,7 @@ impl<'a> ClientMemoryWriter<'a> {
     /// Returns the digest of all data, and the last chunk, which the caller must post together with
     /// the response.
     pub(crate) fn finish(mut self) -> ([u8; 32], FinalWrite) {
-        let last_chunk = self.chunk.take();
+        let last_chunk = self.current_chunk.take();
         let destination = last_chunk
             .as_ref()
             .and_then(|chunk| self.remote_range(chunk));

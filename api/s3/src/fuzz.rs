@@ -5,16 +5,16 @@
 //! the input parsed. Input that the S3 library parses (policies, signatures) is not fuzzed here.
 
 use crate::body::chunk_signer::ChunkVerifier;
-use crate::body::chunked::{DecodeStep, Decoder, FramingError};
+use crate::body::chunked::{AwsChunkedDecoder, DecodeStep, FramingError};
 use crate::body::expected::{self, ExpectedDigests, parse_trailer_checksum};
-use crate::body::form_file::FileScanner;
+use crate::body::form_file::FormFileScanner;
 use crate::query::{Query, percent_decode, percent_encode};
 use crate::request::form::ParsedForm;
 use crate::request::guard::{AdmittedRequest, admit};
 use crate::request::normalize::xml::normalize;
 use crate::request::signature::{RequestRules, SigV2, SignatureKind};
 use crate::request::{headers, normalize};
-use crate::response::xml::escape_references;
+use crate::response::xml::escape_unsafe_characters;
 use crate::service::{bundle, translate};
 use bytes::Bytes;
 use hyper::header::{AUTHORIZATION, HeaderName, HeaderValue};
@@ -41,16 +41,16 @@ pub fn chunked(bytes: &[u8]) -> bool {
     let Some((split_points, body)) = bytes.split_first_chunk::<SPLIT_POINT_COUNT>() else {
         return false;
     };
-    let decoders: [fn() -> Decoder; 3] = [
-        || Decoder::new(None, false),
+    let decoders: [fn() -> AwsChunkedDecoder; 3] = [
+        || AwsChunkedDecoder::new(None, false),
         || {
-            Decoder::new(
+            AwsChunkedDecoder::new(
                 Some(ChunkVerifier::new(SECRET_KEY, DATE, SCOPE, SEED_SIGNATURE)),
                 false,
             )
         },
         || {
-            Decoder::new(
+            AwsChunkedDecoder::new(
                 Some(ChunkVerifier::new(SECRET_KEY, DATE, SCOPE, SEED_SIGNATURE)),
                 true,
             )
@@ -66,7 +66,7 @@ pub fn chunked(bytes: &[u8]) -> bool {
         );
         any_decoded |= unsplit_result.is_ok();
     }
-    if let Ok((data, trailers)) = decode(Decoder::new(None, false), body, &[]) {
+    if let Ok((data, trailers)) = decode(AwsChunkedDecoder::new(None, false), body, &[]) {
         assert!(data.len() <= body.len());
         let trailer_lines: Vec<String> = trailers
             .iter()
@@ -85,7 +85,11 @@ pub fn chunked(bytes: &[u8]) -> bool {
         });
         reencoded_body.extend_from_slice(trailer_lines.join("\n").as_bytes());
         assert_eq!(
-            decode(Decoder::new(None, false), &reencoded_body, split_points),
+            decode(
+                AwsChunkedDecoder::new(None, false),
+                &reencoded_body,
+                split_points
+            ),
             Ok((data, trailers.clone()))
         );
         for kind in KINDS {
@@ -98,7 +102,7 @@ pub fn chunked(bytes: &[u8]) -> bool {
     any_decoded
 }
 
-fn decode(mut decoder: Decoder, body: &[u8], split_points: &[u8]) -> DecodeResult {
+fn decode(mut decoder: AwsChunkedDecoder, body: &[u8], split_points: &[u8]) -> DecodeResult {
     let mut frame_ends: Vec<usize> = split_points
         .iter()
         .map(|split_point| usize::from(*split_point) % (body.len() + 1))
@@ -110,9 +114,9 @@ fn decode(mut decoder: Decoder, body: &[u8], split_points: &[u8]) -> DecodeResul
         let mut frame = Bytes::copy_from_slice(body.get(start..end).unwrap_or_default());
         start = end;
         while let DecodeStep::Data(available_bytes) = decoder.step(&mut frame)? {
-            let chunk = frame.split_to(available_bytes);
-            data.extend_from_slice(&chunk);
-            decoder.consume(&chunk)?;
+            let chunk_data = frame.split_to(available_bytes);
+            data.extend_from_slice(&chunk_data);
+            decoder.consume(&chunk_data)?;
         }
     }
     decoder.finish()?;
@@ -212,7 +216,7 @@ fn check_admitted(parts: &Parts, admitted_request: &AdmittedRequest) {
     }
     let is_not_sigv4 = !matches!(
         admitted_request.signature,
-        SignatureKind::Header(_) | SignatureKind::PresignedV4
+        SignatureKind::HeaderV4(_) | SignatureKind::PresignedV4
     );
     if let Some(payload) = &admitted_request.payload {
         assert!(
@@ -225,7 +229,7 @@ fn check_admitted(parts: &Parts, admitted_request: &AdmittedRequest) {
         return;
     }
     let signed_headers = match &admitted_request.signature {
-        SignatureKind::Header(header) => header.signed_headers.clone(),
+        SignatureKind::HeaderV4(header) => header.signed_headers.clone(),
         _ => {
             let names = query
                 .as_ref()
@@ -254,11 +258,11 @@ fn run_header_parsers(parts: &Parts) {
     }
     let _ = headers::reject_unsupported(&parts.headers);
     let _ = translate::precondition_from_headers(&parts.headers);
-    let mut marked_parts = Request::new(()).into_parts().0;
-    (marked_parts.method, marked_parts.uri) = (parts.method.clone(), parts.uri.clone());
-    marked_parts.headers = parts.headers.clone();
-    normalize::mark_for_normalization(&mut marked_parts, false);
-    if let Some(uri) = normalize::strip_signature(&parts.uri) {
+    let mut parts_copy = Request::new(()).into_parts().0;
+    (parts_copy.method, parts_copy.uri) = (parts.method.clone(), parts.uri.clone());
+    parts_copy.headers = parts.headers.clone();
+    normalize::mark_for_normalization(&mut parts_copy, false);
+    if let Some(uri) = normalize::normalize_uri(&parts.uri) {
         let stripped_query = Query::parse(uri.query());
         let signature_parameters = ["X-Amz-Signature", "Signature", "AWSAccessKeyId", "Expires"];
         assert!(
@@ -267,7 +271,7 @@ fn run_header_parsers(parts: &Parts) {
         );
     }
     if let Ok(expected) = ExpectedDigests::from_headers(&parts.headers) {
-        assert!(expected.checksum.is_none() || expected.trailer_kind.is_none());
+        assert!(expected.checksum.is_none() || expected.trailer_checksum_kind.is_none());
     }
     if let Some(text) = parts
         .headers
@@ -292,8 +296,8 @@ pub fn form(bytes: &[u8]) -> bool {
         return false;
     };
     let (mut unsplit_scanner, mut bytewise_scanner) = (
-        FileScanner::new(form.boundary),
-        FileScanner::new(form.boundary),
+        FormFileScanner::new(form.boundary),
+        FormFileScanner::new(form.boundary),
     );
     let file: Vec<u8> = form
         .file
@@ -310,9 +314,11 @@ pub fn xml(bytes: &[u8]) -> bool {
     let Ok(normalized_xml) = normalize(bytes) else {
         return false;
     };
-    let normalized_xml = escape_references(normalized_xml);
+    let normalized_xml = escape_unsafe_characters(normalized_xml);
     assert_eq!(
-        normalize(&normalized_xml).map(escape_references).ok(),
+        normalize(&normalized_xml)
+            .map(escape_unsafe_characters)
+            .ok(),
         Some(normalized_xml)
     );
     true
@@ -329,7 +335,7 @@ pub fn text(bytes: &[u8]) -> bool {
         Some(text)
     );
     let is_query = Query::parse(Some(text)).is_some();
-    let is_token = parse_token(text).is_some_and(|start_after| {
+    let is_continuation_token = parse_token(text).is_some_and(|start_after| {
         assert_eq!(
             encode_token(&start_after),
             text,
@@ -362,7 +368,7 @@ pub fn text(bytes: &[u8]) -> bool {
         true
     });
     let is_copy_range = translate::parse_copy_range(text).is_ok();
-    is_query | is_token | is_etag | is_checksum | is_key_list | is_copy_range
+    is_query | is_continuation_token | is_etag | is_checksum | is_key_list | is_copy_range
 }
 
 #[cfg(test)]
@@ -377,7 +383,7 @@ mod tests {
 
     /// Builds a fuzz input: four split points, then an `aws-chunked` body with signed chunks, and
     /// signed trailers if there are any.
-    fn signed_body(chunks: &[&[u8]], trailers: &str) -> Vec<u8> {
+    fn signed_fuzz_input(chunks: &[&[u8]], trailers: &str) -> Vec<u8> {
         let signer = ChunkVerifier::new(SECRET_KEY, DATE, SCOPE, SEED_SIGNATURE);
         let sign = |text: String| hex::encode(signer.key().sign(text.as_bytes()));
         let empty_hash = sha256_hex(b"");
@@ -406,24 +412,27 @@ mod tests {
 
     #[test]
     fn chunked_decoding_is_independent_of_framing() {
-        let unsigned_body = |body: &str| [&[1, 2, 30, 200], body.as_bytes()].concat();
+        let unsigned_fuzz_input = |body: &str| [&[1, 2, 30, 200], body.as_bytes()].concat();
         let seeds = [
-            ("empty", unsigned_body("0\r\n\r\n")),
-            ("plain", unsigned_body("b\r\nhello world\r\n0\r\n\r\n")),
+            ("empty", unsigned_fuzz_input("0\r\n\r\n")),
+            (
+                "plain",
+                unsigned_fuzz_input("b\r\nhello world\r\n0\r\n\r\n"),
+            ),
             (
                 "trailers",
-                unsigned_body(
+                unsigned_fuzz_input(
                     "3\r\nabc\r\nA;x=y\r\n0123456789\r\n0\r\nx-amz-checksum-crc32:NSRBwg==\r\n\r\n",
                 ),
             ),
-            ("signed", signed_body(&[b"abc", b""], "")),
+            ("signed", signed_fuzz_input(&[b"abc", b""], "")),
             (
                 "signed-twice",
-                signed_body(&[b"abc", b"0123456789", b""], ""),
+                signed_fuzz_input(&[b"abc", b"0123456789", b""], ""),
             ),
             (
                 "signed-trailers",
-                signed_body(&[b"abc", b""], "x-amz-checksum-crc32:NSRBwg==\n"),
+                signed_fuzz_input(&[b"abc", b""], "x-amz-checksum-crc32:NSRBwg==\n"),
             ),
         ];
         replay("gateway_chunked", chunked, &seeds);

@@ -22,7 +22,7 @@ pub use request::host::{DomainError, validate_domain};
 pub use request::signature::SigV2;
 pub use server::connection::Server;
 pub use server::listen_socket::{ListenSocket, ServeError};
-pub use server::proxies::{ProxiesError, TrustedProxies};
+pub use server::proxies::{InvalidProxyError, TrustedProxies};
 pub use server::readiness::{HEALTH_PATH, READY_PATH};
 pub use server::tls::{TlsError, TlsFiles};
 
@@ -80,7 +80,7 @@ impl HttpConfig {
     /// Makes the server count its requests and RDMA token transfers in the gateway's `counters`.
     pub fn with_counters(mut self, counters: &Counters) -> Self {
         self.request_counters = counters.requests.clone();
-        self.rdma_tokens.counters = counters.tokens.clone();
+        self.rdma_tokens.counters = counters.rdma_tokens.clone();
         self
     }
 }

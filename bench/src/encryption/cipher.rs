@@ -54,7 +54,7 @@ fn measure_encrypt() -> Result<f64> {
     let (key, plaintext) = (DataKey::random(), vec![7; PACKAGE_PLAINTEXT_BYTES]);
     let mut stripe = vec![1; STRIPE_DATA_BYTES_MAX];
     measure_rate(|| {
-        let mut sealer = key.sealer(STRIPE_ID, 0);
+        let mut sealer = key.extent_encryptor(STRIPE_ID, 0);
         let mut package_buffers = stripe.chunks_mut(PACKAGE_BYTES).peekable();
         while let Some(package_buffer) = package_buffers.next() {
             sealer.seal_into(&plaintext, package_buffers.peek().is_none(), package_buffer);
@@ -68,7 +68,7 @@ fn measure_encrypt() -> Result<f64> {
 fn measure_decrypt() -> Result<f64> {
     let key = DataKey::random();
     let stripe = key
-        .sealer(STRIPE_ID, 0)
+        .extent_encryptor(STRIPE_ID, 0)
         .seal_all(&vec![7; STRIPE_PLAINTEXT_BYTES]);
     let extent = Extent {
         stripe: STRIPE_ID,

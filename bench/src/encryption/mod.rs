@@ -52,7 +52,7 @@ pub struct EncryptionArguments {
 }
 
 /// The objects and workers that generate load on one bucket over one transport.
-struct Load {
+struct BucketLoad {
     objects: ObjectSet,
     workers: Vec<Worker>,
 }
@@ -73,38 +73,38 @@ pub async fn run(arguments: EncryptionArguments) -> Result<()> {
             arguments.size
         );
     }
-    let plain_gateway = BenchGateway::find(&arguments.gateway)?;
+    let plain_gateway = BenchGateway::resolve(&arguments.gateway)?;
     if plain_gateway.processes.is_empty() {
         bail!(
             "no processes to measure: pass --data DIR for a cluster on this machine, or the \
              gateway's process id with --pids"
         );
     }
-    check_bucket_is_unencrypted(&plain_gateway.ensure_bucket_client().await?).await?;
+    check_bucket_is_unencrypted(&plain_gateway.create_bucket_and_client().await?).await?;
     let encrypted_gateway =
         plain_gateway.with_bucket(format!("{}-sse", plain_gateway.bucket_name()));
-    enable_default_encryption(&encrypted_gateway.ensure_bucket_client().await?).await?;
-    let (mut rows, mut loads) = (Vec::new(), Vec::new());
+    enable_default_encryption(&encrypted_gateway.create_bucket_and_client().await?).await?;
+    let (mut results_by_transport, mut loads) = (Vec::new(), Vec::new());
     let plain_transports = connect_transports(&plain_gateway, &arguments).await?;
-    for transport_pair in plain_transports
+    for plain_and_encrypted in plain_transports
         .into_iter()
         .zip(connect_transports(&encrypted_gateway, &arguments).await?)
     {
-        let new_row = |operation| OperationResults {
+        let empty_results = |operation| OperationResults {
             operation,
-            transport: transport_pair.0.name.clone(),
+            transport: plain_and_encrypted.0.name.clone(),
             rounds: Vec::new(),
         };
-        rows.push([Operation::Put, Operation::Get].map(new_row));
+        results_by_transport.push([Operation::Put, Operation::Get].map(empty_results));
         loads.push([
-            Load::warm_up(&transport_pair.0, &arguments).await?,
-            Load::warm_up(&transport_pair.1, &arguments).await?,
+            BucketLoad::warm_up(&plain_and_encrypted.0, &arguments).await?,
+            BucketLoad::warm_up(&plain_and_encrypted.1, &arguments).await?,
         ]);
     }
     let (progress_bar, mut cipher_rates) = (ProgressBar::new(arguments.rounds.into()), Vec::new());
     for round in progress_bar.wrap_iter(0..arguments.rounds) {
-        for (rows, loads) in rows.iter_mut().zip(&mut loads) {
-            for row in rows {
+        for (results_by_transport, loads) in results_by_transport.iter_mut().zip(&mut loads) {
+            for row in results_by_transport {
                 row.rounds.push(
                     run_alternating(loads, row.operation, round, &plain_gateway.processes).await?,
                 );
@@ -113,7 +113,11 @@ pub async fn run(arguments: EncryptionArguments) -> Result<()> {
         cipher_rates.push(tokio::task::spawn_blocking(CipherThroughput::measure).await??);
     }
     progress_bar.finish_and_clear();
-    let report = report::Report::new(rows.as_flattened(), &cipher_rates, arguments.size);
+    let report = report::Report::new(
+        results_by_transport.as_flattened(),
+        &cipher_rates,
+        arguments.size,
+    );
     report.print();
     if let Some(path) = &arguments.json {
         std::fs::write(path, serde_json::to_vec_pretty(&report)?)
@@ -160,7 +164,7 @@ async fn connect_transports(
     gateway: &BenchGateway,
     arguments: &EncryptionArguments,
 ) -> Result<Vec<Transport>> {
-    let mut transports = vec![Transport::http(gateway.ensure_bucket_client().await?)];
+    let mut transports = vec![Transport::http(gateway.create_bucket_and_client().await?)];
     let buffer_requirements = (arguments.concurrency.into(), arguments.size.as_usize());
     for endpoint in gateway
         .rdma_endpoints
@@ -178,7 +182,7 @@ async fn connect_transports(
 /// Runs the plaintext load and the encrypted load. Their order alternates from one round to the
 /// next.
 async fn run_alternating(
-    [plain_load, encrypted_load]: &mut [Load; 2],
+    [plain_load, encrypted_load]: &mut [BucketLoad; 2],
     operation: Operation,
     round: u32,
     processes: &Processes,
@@ -196,7 +200,7 @@ async fn run_alternating(
     ])
 }
 
-impl Load {
+impl BucketLoad {
     /// Creates the load and runs one untimed round of PUTs, which sets up connections and memory
     /// and stores the objects for the GETs.
     async fn warm_up(transport: &Transport, arguments: &EncryptionArguments) -> Result<Self> {
@@ -221,7 +225,7 @@ impl Load {
         match &measurement.first_failure {
             Some(failure) => bail!(
                 "{} requests failed; first error: {failure}",
-                measurement.failures
+                measurement.failure_count
             ),
             None => Ok(measurement),
         }

@@ -109,8 +109,8 @@ impl Report {
 
 impl ReportRow {
     fn new(row: &OperationResults, openssl_rates: Option<&[f64]>, object_bytes: f64) -> Self {
-        let median_of = |bucket_index: usize, metric: &dyn Fn(&Measurement) -> f64| {
-            median(row.rounds.iter().map(|pair| metric(&pair[bucket_index])))
+        let median_of = |pair_index: usize, metric: &dyn Fn(&Measurement) -> f64| {
+            median(row.rounds.iter().map(|pair| metric(&pair[pair_index])))
         };
         let mb_per_s =
             |measurement: &Measurement| measurement.operations_per_second() * object_bytes / 1e6;
@@ -170,7 +170,7 @@ fn gateway_cpu_ms(measurement: &Measurement) -> f64 {
         .get(GATEWAY_ROLE)
         .copied()
         .unwrap_or_else(|| measurement.cpu_seconds());
-    seconds * 1e3 / measurement.operations().max(1) as f64
+    seconds * 1e3 / measurement.successful_operation_count().max(1) as f64
 }
 
 fn median(values: impl Iterator<Item = f64>) -> f64 {

@@ -78,12 +78,12 @@ struct Bench {
     domain: Domain,
     connection: Connection,
     peer_process: Child,
-    source: Frozen,
+    send_buffer: Frozen,
     /// The peer's memory regions: `(writable, readable)`.
     peer_regions: (Remote, Remote),
     /// The region that the peer writes to.
     _local_region: Grant<Open>,
-    _dir: tempfile::TempDir,
+    _socket_dir: tempfile::TempDir,
     _affinity_guard: Option<AffinityGuard>,
 }
 
@@ -98,7 +98,7 @@ impl Bench {
         let key_bytes: [u8; 32] = rand::random();
         let uses_legacy_records = config.encryption == Encryption::Legacy;
         tenfour_rdma::handshake::use_legacy_records(uses_legacy_records);
-        let encryption = match config.encryption {
+        let wire_encryption = match config.encryption {
             Encryption::None => WireEncryption::Never,
             Encryption::Tls | Encryption::Legacy => WireEncryption::Always,
         };
@@ -106,7 +106,7 @@ impl Bench {
             config.provider,
             config.mode.spin_duration(),
             ClusterKey::from_bytes(key_bytes),
-            encryption,
+            wire_encryption,
         )?;
         let mut listener = domain.listen(&listen_endpoint(&config, dir.path())).await?;
         let peer_process = spawn_peer(
@@ -141,10 +141,10 @@ impl Bench {
             domain,
             connection,
             peer_process,
-            source: source_buffer,
+            send_buffer: source_buffer,
             peer_regions: regions,
             _local_region: local_region,
-            _dir: dir,
+            _socket_dir: dir,
             _affinity_guard: affinity_guard,
         })
     }
@@ -163,7 +163,7 @@ impl Bench {
             &self.config,
             &self.domain,
             &self.connection,
-            &self.source,
+            &self.send_buffer,
             self.peer_regions,
         )
         .await?;

@@ -107,7 +107,7 @@ struct RunConfig {
     mode: PollMode,
     sizes: Vec<ByteSize>,
     duration: Duration,
-    address: IpAddr,
+    listen_ip: IpAddr,
     queue_depth: usize,
 }
 
@@ -132,7 +132,7 @@ pub async fn run(arguments: FabricBenchArguments) -> Result<()> {
                 mode,
                 sizes: arguments.sizes.clone(),
                 duration: Duration::from_millis(arguments.milliseconds.max(1)),
-                address: arguments.address,
+                listen_ip: arguments.address,
                 queue_depth: usize::from(arguments.depth),
             };
             // Run in a spawned task, because the runtime wakes a task faster than it wakes the
@@ -227,7 +227,7 @@ fn open_domain(
 }
 
 fn listen_endpoint(config: &RunConfig, dir: &std::path::Path) -> Endpoint {
-    let address = SocketAddr::new(config.address, 0);
+    let address = SocketAddr::new(config.listen_ip, 0);
     match config.provider {
         Provider::Shm => Endpoint::Shm(dir.join("bench.sock")),
         Provider::Tcp => Endpoint::Tcp(address),

@@ -91,8 +91,8 @@ async fn serve(arguments: PeerArguments) -> Result<()> {
     let mut peer = Peer {
         domain,
         connection,
-        source,
-        remote: remote_region,
+        echo_payload_buffer: source,
+        measuring_process_region: remote_region,
         pending_grant: None,
     };
     while let Ok(received) = peer.connection.recv().await {
@@ -104,9 +104,9 @@ async fn serve(arguments: PeerArguments) -> Result<()> {
 struct Peer {
     domain: Domain,
     connection: Connection,
-    source: Frozen,
+    echo_payload_buffer: Frozen,
     /// The measuring process's region, which this peer may write to.
-    remote: Remote,
+    measuring_process_region: Remote,
     /// The buffer that the measuring process has requested with `GRANT_REQUEST` but not yet written
     /// to.
     pending_grant: Option<Grant>,
@@ -126,12 +126,12 @@ impl Peer {
                 }
                 None => {
                     let payload = self
-                        .source
+                        .echo_payload_buffer
                         .slice(0..bytes as usize)
                         .context("the length of the received WRITE exceeds the source buffer")?;
                     drop(
                         self.connection
-                            .post_write(payload, self.remote, Some(value))
+                            .post_write(payload, self.measuring_process_region, Some(value))
                             .await?,
                     );
                 }

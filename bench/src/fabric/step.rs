@@ -66,9 +66,9 @@ pub(super) struct Driver {
     kind: OperationKind,
     queue_depth: usize,
     connection: Connection,
-    source: Frozen,
-    write_region: Remote,
-    read_region: Remote,
+    write_payload: Frozen,
+    peer_writable_region: Remote,
+    peer_readable_region: Remote,
     ping_message: Bytes,
     no_reply_message: Bytes,
     grant_request: Bytes,
@@ -103,11 +103,11 @@ impl Driver {
             kind,
             queue_depth: config.queue_depth,
             connection: connection.clone(),
-            source: source
+            write_payload: source
                 .slice(0..size.as_usize())
                 .context("the operation size exceeds the source buffer")?,
-            write_region,
-            read_region: read_region
+            peer_writable_region: write_region,
+            peer_readable_region: read_region
                 .subrange(0, size.0 as u32)
                 .context("the operation size exceeds the peer's readable region")?,
             ping_message: build_message(PING),
@@ -127,12 +127,16 @@ impl Driver {
         match self.kind {
             OperationKind::Write => {
                 connection
-                    .write(self.source.clone(), self.write_region, None)
+                    .write(self.write_payload.clone(), self.peer_writable_region, None)
                     .await?;
             }
             OperationKind::WriteWithImmediate => {
                 let completion = connection
-                    .post_write(self.source.clone(), self.write_region, Some(7))
+                    .post_write(
+                        self.write_payload.clone(),
+                        self.peer_writable_region,
+                        Some(7),
+                    )
                     .await?;
                 connection.recv().await?;
                 drop(completion);
@@ -143,7 +147,7 @@ impl Driver {
                     .pop()
                     .context("no buffer is available for the READ")?;
                 self.free_read_buffers
-                    .push(connection.read(buffer, self.read_region).await?);
+                    .push(connection.read(buffer, self.peer_readable_region).await?);
             }
             OperationKind::Send => {
                 let completion = connection.post_send(self.ping_message.clone()).await?;
@@ -167,7 +171,7 @@ impl Driver {
             decode_remote(&grant_message).context("malformed grant message from the peer")?;
         let write_completion = self
             .connection
-            .post_write(self.source.clone(), remote, Some(9))
+            .post_write(self.write_payload.clone(), remote, Some(9))
             .await?;
         let acknowledgement = self.connection.recv().await?;
         drop((send_completion, write_completion));
@@ -189,8 +193,11 @@ impl Driver {
                         .await?
                 }
             };
-            self.pending_reads
-                .push_back(self.connection.post_read(buffer, self.read_region).await?);
+            self.pending_reads.push_back(
+                self.connection
+                    .post_read(buffer, self.peer_readable_region)
+                    .await?,
+            );
             return Ok(());
         }
         if self.pending_writes_and_sends.len() >= self.queue_depth
@@ -206,7 +213,7 @@ impl Driver {
             }
             _ => {
                 self.connection
-                    .post_write(self.source.clone(), self.write_region, None)
+                    .post_write(self.write_payload.clone(), self.peer_writable_region, None)
                     .await?
             }
         };

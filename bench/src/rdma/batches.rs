@@ -9,21 +9,21 @@ use std::collections::BTreeMap;
 use tenfour_daemon::table;
 use tenfour_report::units::ByteSize;
 
-const OBJECT_SIZE_MAX: ByteSize = ByteSize(256 << 10);
+const BATCHED_OBJECT_SIZE_MAX: ByteSize = ByteSize(256 << 10);
 const BATCHES_IN_FLIGHT: usize = 2;
 /// `(batch size, concurrency of the unbatched GETs)` at which the performance goals in
-/// `TARGET_CPU_RATIOS` apply.
-const TARGET_CONDITIONS: (u16, usize) = (256, 16);
+/// `CPU_RATIO_GOALS` apply.
+const GOAL_BATCH_SIZE_AND_CONCURRENCY: (u16, usize) = (256, 16);
 /// Performance goals for batched GETs: `(object size, highest acceptable ratio of batched to
 /// unbatched server CPU time per object)`.
-const TARGET_CPU_RATIOS: [(u64, f64); 2] = [(4 << 10, 0.25), (100 << 10, 0.5)];
+const CPU_RATIO_GOALS: [(u64, f64); 2] = [(4 << 10, 0.25), (100 << 10, 0.5)];
 
 /// Returns the registered memory that all batches in flight need.
 pub(super) fn buffer_bytes(arguments: &RdmaArguments) -> usize {
     let sizes = arguments
         .sizes
         .iter()
-        .filter(|size| **size <= OBJECT_SIZE_MAX);
+        .filter(|size| **size <= BATCHED_OBJECT_SIZE_MAX);
     let max_bytes = sizes.max().map_or(0, |size| size.as_usize());
     BATCHES_IN_FLIGHT * usize::from(arguments.batch) * max_bytes
 }
@@ -37,7 +37,7 @@ pub(super) async fn measure(
     objects: &ObjectSet,
 ) -> Result<Vec<Row>> {
     let (batch_size, mut rows) = (usize::from(bench.arguments.batch), Vec::new());
-    if batch_size == 0 || size > OBJECT_SIZE_MAX {
+    if batch_size == 0 || size > BATCHED_OBJECT_SIZE_MAX {
         return Ok(rows);
     }
     // Skip the first transport, HTTP, which does not support batches.
@@ -65,7 +65,7 @@ pub(super) async fn measure(
 /// A batched measurement beside its unbatched ("single") counterpart. All rates and CPU times are
 /// per object.
 #[derive(Serialize)]
-pub(super) struct Comparison {
+pub(super) struct BatchComparison {
     operation: &'static str,
     object_bytes: u64,
     over: String,
@@ -85,8 +85,12 @@ pub(super) struct Comparison {
     aim: Option<f64>,
 }
 
-pub(super) fn compare(batch_rows: &[Row], single_rows: &[Row], batch: u16) -> Vec<Comparison> {
-    let per_object = |per_batch: f64| per_batch / f64::from(batch);
+pub(super) fn compare(
+    batch_rows: &[Row],
+    single_rows: &[Row],
+    objects_per_batch: u16,
+) -> Vec<BatchComparison> {
+    let per_object = |per_batch: f64| per_batch / f64::from(objects_per_batch);
     let server_cpu_us = |row: &Row| row.us_per_op(row.measurement.cpu_seconds());
     let compare_row = |row: &Row| {
         let candidates = single_rows.iter().filter(|single_row| {
@@ -94,20 +98,21 @@ pub(super) fn compare(batch_rows: &[Row], single_rows: &[Row], batch: u16) -> Ve
                 == (row.operation, row.size, &row.transport)
         });
         let single_row = candidates.max_by_key(|single_row| single_row.concurrency)?;
-        let has_target =
-            row.operation == Operation::Get && (batch, single_row.concurrency) == TARGET_CONDITIONS;
-        let aim = TARGET_CPU_RATIOS
+        let has_goal = row.operation == Operation::Get
+            && (objects_per_batch, single_row.concurrency) == GOAL_BATCH_SIZE_AND_CONCURRENCY;
+        let goal = CPU_RATIO_GOALS
             .iter()
-            .find(|(bytes, _)| has_target && *bytes == row.size.0);
+            .find(|(bytes, _)| has_goal && *bytes == row.size.0);
         let roles = row.measurement.server_cpu_by_role.keys();
         let (batch_us, single_us) = (per_object(server_cpu_us(row)), server_cpu_us(single_row));
-        Some(Comparison {
+        Some(BatchComparison {
             operation: row.operation.name(),
             object_bytes: row.size.0,
             over: row.transport.clone(),
-            batch,
-            failures: row.measurement.failures,
-            objects_per_second: row.measurement.operations_per_second() * f64::from(batch),
+            batch: objects_per_batch,
+            failures: row.measurement.failure_count,
+            objects_per_second: row.measurement.operations_per_second()
+                * f64::from(objects_per_batch),
             batch_p50_us: row.measurement.quantile_us(0.5),
             cached_percent: row.cache_hit_percent().map(per_object),
             client_cpu_us: per_object(row.client_cpu_us()),
@@ -118,17 +123,17 @@ pub(super) fn compare(batch_rows: &[Row], single_rows: &[Row], batch: u16) -> Ve
             single_concurrency: single_row.concurrency,
             single_server_cpu_us: single_us,
             ratio: (single_us > 0.0).then(|| batch_us / single_us),
-            aim: aim.map(|(_, ratio)| *ratio),
+            aim: goal.map(|(_, ratio)| *ratio),
         })
     };
     batch_rows.iter().filter_map(compare_row).collect()
 }
 
-pub(super) fn print(comparisons: &[Comparison]) {
+pub(super) fn print(comparisons: &[BatchComparison]) {
     let Some(first_comparison) = comparisons.first() else {
         return;
     };
-    let format_row = |row: &Comparison| {
+    let format_row = |row: &BatchComparison| {
         let roles = row.server_cpu_us_by_role.iter();
         let roles: Vec<_> = roles.map(|(role, us)| format!("{role} {us:.1}")).collect();
         let verdict = row.aim.zip(row.ratio).map(|(aim, ratio)| {

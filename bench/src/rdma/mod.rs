@@ -113,7 +113,7 @@ pub async fn run(arguments: RdmaArguments) -> Result<()> {
             SLICE_DURATION_MIN.as_millis()
         );
     }
-    let gateway = BenchGateway::find(&arguments.gateway)?;
+    let gateway = BenchGateway::resolve(&arguments.gateway)?;
     gateway.require_rdma()?;
     if let Some(object_size) = arguments.open {
         let arguments = open::OpenArguments {
@@ -172,7 +172,7 @@ pub async fn run(arguments: RdmaArguments) -> Result<()> {
             .with_context(|| format!("failed to write {}", path.display()))?;
     }
     rows.extend(batch_rows);
-    let failure_count: u64 = rows.iter().map(|row| row.measurement.failures).sum();
+    let failure_count: u64 = rows.iter().map(|row| row.measurement.failure_count).sum();
     match rows
         .iter()
         .find_map(|row| Some((&row.transport, row.measurement.first_failure.as_deref()?)))
@@ -190,7 +190,7 @@ async fn connect_transports(
     arguments: &RdmaArguments,
     gateway: &BenchGateway,
 ) -> Result<Vec<Transport>> {
-    let mut transports = vec![Transport::http(gateway.ensure_bucket_client().await?)];
+    let mut transports = vec![Transport::http(gateway.create_bucket_and_client().await?)];
     let max_concurrency = arguments.max_concurrency();
     let max_size = arguments.sizes.iter().max().copied().unwrap_or_default();
     let buffer_bytes = max_size
@@ -270,7 +270,7 @@ impl Bench<'_> {
         let mut rows = Vec::new();
         let mut workers = Vec::new();
         for transport in self.transports {
-            let (_, warmed_workers) = load::run(
+            let (_, warmed_up_workers) = load::run(
                 operation,
                 objects,
                 transport.workers(concurrency),
@@ -278,7 +278,7 @@ impl Bench<'_> {
                 &Processes::default(),
             )
             .await?;
-            workers.push(warmed_workers);
+            workers.push(warmed_up_workers);
             let (transport_name, measurement, counters) = (
                 transport.name.clone(),
                 Measurement::empty()?,
@@ -299,7 +299,7 @@ impl Bench<'_> {
                 else {
                     continue;
                 };
-                let initial_counters = self.gateway.counters().await?;
+                let initial_counters = self.gateway.read_counter_totals().await?;
                 let slice_workers = std::mem::take(workers);
                 let (measurement, idle_workers) = load::run(
                     operation,
@@ -314,7 +314,7 @@ impl Bench<'_> {
                 counters::add_delta(
                     &mut row.counters,
                     &initial_counters,
-                    &self.gateway.counters().await?,
+                    &self.gateway.read_counter_totals().await?,
                 );
             }
         }
@@ -346,7 +346,7 @@ impl Row {
 
     /// Converts a total in seconds to microseconds per operation.
     fn us_per_op(&self, seconds: f64) -> f64 {
-        seconds * 1e6 / self.measurement.operations().max(1) as f64
+        seconds * 1e6 / self.measurement.successful_operation_count().max(1) as f64
     }
 
     /// CPU microseconds per operation of the servers with this role.
@@ -370,7 +370,10 @@ impl Row {
             .counters
             .get("cache_hit_bytes")
             .filter(|_| self.operation == Operation::Get)?;
-        Some(hit_bytes as f64 * 100.0 / (self.measurement.operations() * self.size.0).max(1) as f64)
+        Some(
+            hit_bytes as f64 * 100.0
+                / (self.measurement.successful_operation_count() * self.size.0).max(1) as f64,
+        )
     }
 
     /// Gateway CPU microseconds per operation, if gateways are measured separately from other

@@ -22,8 +22,8 @@ use tenfour_client::native::{Client, ClientConfig, ObjectHandle, OpenOptions, Re
 use tenfour_daemon::table;
 use tenfour_report::units::ByteSize;
 
-const KEY: &str = "bench/rdma/open";
-const VERIFIED_READS: usize = 64;
+const OBJECT_KEY: &str = "bench/rdma/open";
+const VERIFIED_READS_PER_METHOD: usize = 64;
 /// Reading the clock costs a tenth of a small copy, so only one in this many copies is timed.
 const COPIES_PER_SAMPLE: u64 = 16;
 
@@ -42,7 +42,7 @@ enum Reader {
     Memcpy(Bytes, Vec<u8>),
     Http(Box<Worker>),
     Copy(ObjectHandle, Vec<u8>),
-    View(ObjectHandle, Bytes),
+    HandleView(ObjectHandle, Bytes),
 }
 
 impl Reader {
@@ -53,13 +53,15 @@ impl Reader {
                 buffer.copy_from_slice(&source[offset as usize..][..length]);
                 Ok(buffer)
             }
-            Self::Http(worker) => Box::pin(worker.read(KEY, Some(offset), length as u64)).await,
+            Self::Http(worker) => {
+                Box::pin(worker.read(OBJECT_KEY, Some(offset), length as u64)).await
+            }
             Self::Copy(handle, buffer) => {
                 buffer.resize(length, 0);
                 handle.read_at(offset, buffer).await?;
                 Ok(buffer)
             }
-            Self::View(handle, view) => {
+            Self::HandleView(handle, view) => {
                 *view = handle.view(offset..offset + length as u64).await?;
                 Ok(view)
             }
@@ -71,7 +73,7 @@ impl Reader {
 struct ReadMethod {
     name: String,
     readers: Vec<Reader>,
-    is_local: bool,
+    reads_local_memory: bool,
 }
 
 #[derive(Serialize)]
@@ -101,13 +103,13 @@ pub(super) async fn run(arguments: &OpenArguments<'_>, gateway: &BenchGateway) -
         "invalid --open {object_size}: must be at most 4GiB, and --sizes between 1B and that size"
     );
     let (bucket, content) = (
-        gateway.ensure_bucket_client().await?,
+        gateway.create_bucket_and_client().await?,
         Pattern::new(1, object_size.0),
     );
-    bucket.put(KEY, content).await?;
+    bucket.put(OBJECT_KEY, content).await?;
     // The cache admits data on its second read.
     for _ in 0..2 {
-        bucket.get_compare(KEY, &content).await?;
+        bucket.get_compare(OBJECT_KEY, &content).await?;
     }
     let in_flight = arguments.in_flight;
     let http_workers = Transport::http(bucket.clone()).workers(in_flight);
@@ -116,21 +118,21 @@ pub(super) async fn run(arguments: &OpenArguments<'_>, gateway: &BenchGateway) -
         ReadMethod {
             name: "memcpy".to_owned(),
             readers: vec![Reader::Memcpy(content.to_bytes(), Vec::new())],
-            is_local: true,
+            reads_local_memory: true,
         },
         ReadMethod {
             name: "http, GET".to_owned(),
             readers: http_workers.into_iter().map(to_reader).collect(),
-            is_local: false,
+            reads_local_memory: false,
         },
     ];
-    methods.extend(open_handles(gateway, in_flight).await?);
+    methods.extend(open_handle_read_methods(gateway, in_flight).await?);
 
     let round_duration = Duration::from_secs(arguments.seconds) / arguments.rounds;
     let initial_cpu_seconds = gateway_cpu_seconds(gateway)?;
     let idle_duration = Duration::from_secs(arguments.seconds);
     tokio::time::sleep(idle_duration).await;
-    let idle_percent = (initial_cpu_seconds.zip(gateway_cpu_seconds(gateway)?))
+    let idle_cpu_percent = (initial_cpu_seconds.zip(gateway_cpu_seconds(gateway)?))
         .map(|(start, end)| (end - start) * 100.0 / idle_duration.as_secs_f64());
     let mut rows = Vec::new();
     for size in arguments.sizes {
@@ -139,17 +141,21 @@ pub(super) async fn run(arguments: &OpenArguments<'_>, gateway: &BenchGateway) -
         eprintln!("ranges of {size}: done");
     }
     drop(methods);
-    bucket.delete(KEY).await?;
-    print(&rows, object_size, idle_percent);
+    bucket.delete(OBJECT_KEY).await?;
+    print(&rows, object_size, idle_cpu_percent);
     if let Some(path) = arguments.json {
-        let results = serde_json::json!({ "idle_gateway_cpu_percent": idle_percent, "rows": rows });
+        let results =
+            serde_json::json!({ "idle_gateway_cpu_percent": idle_cpu_percent, "rows": rows });
         std::fs::write(path, serde_json::to_vec_pretty(&results)?)
             .with_context(|| format!("failed to write {}", path.display()))?;
     }
     Ok(())
 }
 
-async fn open_handles(gateway: &BenchGateway, in_flight: usize) -> Result<Vec<ReadMethod>> {
+async fn open_handle_read_methods(
+    gateway: &BenchGateway,
+    in_flight: usize,
+) -> Result<Vec<ReadMethod>> {
     let mut methods = Vec::new();
     for endpoint in &gateway.rdma_endpoints {
         let credentials = &gateway.credentials;
@@ -164,14 +170,14 @@ async fn open_handles(gateway: &BenchGateway, in_flight: usize) -> Result<Vec<Re
             }
         };
         let (transport, options) = (endpoint.provider(), OpenOptions::default());
-        let open = || client.open(gateway.bucket_name(), KEY, &options);
+        let open = || client.open(gateway.bucket_name(), OBJECT_KEY, &options);
         let (request_handle, one_sided_handle) = (open().await?, open().await?);
         let new_copy_reader = |handle: &ObjectHandle| Reader::Copy(handle.clone(), Vec::new());
         let mut add_method = |name: &str, readers, is_local| {
             methods.push(ReadMethod {
                 name: format!("{transport}, {name}"),
                 readers,
-                is_local,
+                reads_local_memory: is_local,
             });
         };
         let readers = (0..in_flight)
@@ -185,7 +191,7 @@ async fn open_handles(gateway: &BenchGateway, in_flight: usize) -> Result<Vec<Re
                     vec![new_copy_reader(&one_sided_handle)],
                     true,
                 );
-                let view_reader = Reader::View(one_sided_handle, Bytes::new());
+                let view_reader = Reader::HandleView(one_sided_handle, Bytes::new());
                 add_method("one-sided view", vec![view_reader], true);
             }
             Ok(()) => add_method(
@@ -217,11 +223,11 @@ async fn measure(
     (content, length): (Pattern, usize),
     (rounds, round_duration): (u32, Duration),
 ) -> Result<Vec<Row>> {
-    let last_offset = content.len() - length as u64;
+    let max_offset = content.len() - length as u64;
     let mut method_totals = Vec::new();
     for ReadMethod { name, readers, .. } in &mut *methods {
-        for _ in 0..VERIFIED_READS {
-            let offset = rand::random_range(0..=last_offset);
+        for _ in 0..VERIFIED_READS_PER_METHOD {
+            let offset = rand::random_range(0..=max_offset);
             let data = readers[0].read(offset, length).await?;
             ensure!(
                 data.len() == length && content.matches(offset, data),
@@ -237,7 +243,7 @@ async fn measure(
     }
     for round in 0..u64::from(rounds) {
         for (method, totals) in methods.iter_mut().zip(&mut method_totals) {
-            let reads_per_sample = if method.is_local {
+            let reads_per_sample = if method.reads_local_memory {
                 COPIES_PER_SAMPLE
             } else {
                 1
@@ -246,10 +252,10 @@ async fn measure(
             let read_loops = (round << 32..)
                 .zip(&mut method.readers)
                 .map(|(seed, reader)| {
-                    let ranges = (StdRng::seed_from_u64(seed), last_offset, length);
+                    let range_generator = (StdRng::seed_from_u64(seed), max_offset, length);
                     read_until(
                         reader,
-                        ranges,
+                        range_generator,
                         reads_per_sample,
                         started_at + round_duration,
                     )

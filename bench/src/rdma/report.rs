@@ -55,7 +55,7 @@ fn print_measurements(rows: &[Row], processes: &Processes) {
             format!("{:.0}", measurement.quantile_us(0.5)),
             format!("{:.0}", measurement.quantile_us(0.99)),
             format!("{:.0}", measurement.quantile_us(0.999)),
-            measurement.failures.to_string(),
+            measurement.failure_count.to_string(),
             format!("{:.0}", row.client_cpu_us()),
         ]);
         cells.extend(
@@ -259,8 +259,8 @@ pub(super) fn to_json(rows: &[Row]) -> Value {
             "object_bytes": row.size.0,
             "concurrency": row.concurrency,
             "seconds": measurement.elapsed_seconds,
-            "operations": measurement.operations(),
-            "failures": measurement.failures,
+            "operations": measurement.successful_operation_count(),
+            "failures": measurement.failure_count,
             "operations_per_second": measurement.operations_per_second(),
             "p50_us": measurement.quantile_us(0.5),
             "p99_us": measurement.quantile_us(0.99),

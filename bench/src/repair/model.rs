@@ -10,7 +10,8 @@ use clap::{Args as _, Command, FromArgMatches as _};
 use std::collections::{BTreeMap, BTreeSet};
 use tenfour_daemon::table;
 use tenfour_placement::{
-    ClusterMap, Disk, DiskState, Node, NodeState, diff, plan, recommended_group_count, refill,
+    ClusterMap, Disk, DiskState, Node, NodeState, diff, plan, reassign_lost_slots,
+    recommended_group_count,
 };
 use tenfour_report::units::ByteSize;
 use tenfour_types::limits::{DATA_SHARDS, TOTAL_SHARDS};
@@ -63,7 +64,7 @@ pub(crate) struct ModelArguments {
 struct PeakLoad {
     disk_read_fraction: f64,
     disk_write_fraction: f64,
-    link_fraction: f64,
+    network_fraction: f64,
     /// Number of nodes that hold surviving shards and share the work of reconstructing the lost
     /// ones.
     helper_nodes: usize,
@@ -128,7 +129,7 @@ fn simulate_disk_loss(
     if let Some(disk) = map.disks.get_mut(&lost_disk) {
         disk.state = DiskState::Poisoned;
     }
-    let moves = diff(&map.groups, &refill(&map.groups, &map));
+    let slot_moves = diff(&map.groups, &reassign_lost_slots(&map.groups, &map));
     let (mut read_share_by_disk, mut write_share_by_disk) = (
         BTreeMap::<DiskId, f64>::new(),
         BTreeMap::<DiskId, f64>::new(),
@@ -138,7 +139,7 @@ fn simulate_disk_loss(
         BTreeMap::<NodeId, f64>::new(),
     );
     let mut helper_nodes = BTreeSet::new();
-    let data_share_per_slot = 1.0 / moves.len().max(1) as f64;
+    let data_share_per_slot = 1.0 / slot_moves.len().max(1) as f64;
     let surviving_disks = |group| {
         let slots = map
             .placement_group(group)
@@ -149,7 +150,7 @@ fn simulate_disk_loss(
             .filter(|disk| *disk != lost_disk)
             .collect::<Vec<_>>()
     };
-    for slot_move in &moves {
+    for slot_move in &slot_moves {
         *write_share_by_disk.entry(slot_move.to).or_default() += data_share_per_slot;
         if let Some(destination_node) = map.node_of(slot_move.to) {
             *inbound_share_by_node.entry(destination_node).or_default() += data_share_per_slot;
@@ -170,7 +171,11 @@ fn simulate_disk_loss(
             helper_nodes.insert(node);
         }
     }
-    for slot_move in moves.iter().cycle().take(moves.len() * SAMPLE_STRIPES) {
+    for slot_move in slot_moves
+        .iter()
+        .cycle()
+        .take(slot_moves.len() * SAMPLE_STRIPES)
+    {
         let mut source_disks = surviving_disks(slot_move.group);
         // Repair prefers the fastest source disks, which are modelled here as the least loaded
         // ones.
@@ -187,7 +192,7 @@ fn simulate_disk_loss(
     PeakLoad {
         disk_read_fraction: max_load(read_share_by_disk.into_values().collect()),
         disk_write_fraction: max_load(write_share_by_disk.into_values().collect()),
-        link_fraction: max_load(
+        network_fraction: max_load(
             inbound_share_by_node
                 .into_values()
                 .chain(outbound_share_by_node.into_values())
@@ -219,7 +224,7 @@ impl ModelArguments {
         RebuildHoursByResource {
             disk_reads: hours_for(peak_load.disk_read_fraction, self.disk_reads),
             disk_writes: hours_for(peak_load.disk_write_fraction, self.disk_write_rate),
-            network: hours_for(peak_load.link_fraction, self.link),
+            network: hours_for(peak_load.network_fraction, self.link),
             cpu: lost_bytes / f64::from(1 << 30) * self.cpu / helper_cores.max(1.0) / 3600.0,
         }
     }
@@ -295,7 +300,7 @@ mod tests {
             "{peak_load:?}"
         );
         assert!(
-            (0.99..1.01).contains(&peak_load.link_fraction) && peak_load.helper_nodes == 13,
+            (0.99..1.01).contains(&peak_load.network_fraction) && peak_load.helper_nodes == 13,
             "{peak_load:?}"
         );
         let hours = parse_model(&[]).hours_by_resource(14);

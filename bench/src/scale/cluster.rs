@@ -92,7 +92,7 @@ fn time_measurement(label: &str, elapsed: Duration) -> Measurement {
         GrowthLimit::Proportional,
         elapsed.as_secs_f64() * 1e3,
     )
-    .with_floor(NOISE_FLOOR_MS)
+    .with_noise_floor(NOISE_FLOOR_MS)
 }
 
 /// Runs `work` `repeats` times and returns the median duration.
@@ -124,7 +124,11 @@ fn fetch_newer_map(group: &ClusterGroup, known_epoch: Epoch) -> Result<(Arc<Clus
     ))
 }
 
-fn send_heartbeat(group: &ClusterGroup, node_id: u32, leader_uptime: Duration) -> Result<u64> {
+fn send_heartbeat_and_get_size(
+    group: &ClusterGroup,
+    node_id: u32,
+    leader_uptime: Duration,
+) -> Result<u64> {
     let disk_id = DiskId(node_id);
     let (used_bytes, capacity_bytes) = (12 << 40, 18 << 40);
     let status = DiskStatus {
@@ -161,7 +165,7 @@ fn send_heartbeat(group: &ClusterGroup, node_id: u32, leader_uptime: Duration) -
 /// Measures heartbeats and their processing by the leader in a healthy cluster.
 fn measure_heartbeats(group: &ClusterGroup, disk_count: u32) -> Result<Vec<Measurement>> {
     let total_heartbeat_bytes = (0..disk_count)
-        .map(|node| send_heartbeat(group, node, UPTIME_ALL_REPORTED))
+        .map(|node| send_heartbeat_and_get_size(group, node, UPTIME_ALL_REPORTED))
         .sum::<Result<u64>>()? as f64;
     let detector_time = median_time(DETECTOR_REPEATS, || {
         let (commands, elapsed) = group.run_failure_detector(UPTIME_ALL_REPORTED)?;
@@ -201,7 +205,7 @@ fn measure_disk_loss(
     disk_count: u32,
 ) -> Result<Vec<Measurement>> {
     let reassignment_time = group.apply(&[ClusterCommand::PoisonDisk { disk: DiskId(0) }])?;
-    let refresh_time = group.measure_view_refresh()?;
+    let view_refresh_time = group.measure_view_refresh()?;
     let changes_reply = group.query(ClusterQuery::MapSince {
         known_epoch: previous_map.epoch,
     })?;
@@ -210,23 +214,24 @@ fn measure_disk_loss(
         "the query for map changes did not return incremental changes"
     );
     let (map, _) = fetch_newer_map(group, previous_map.epoch)?;
-    let mut slots_by_disk: BTreeMap<DiskId, Vec<(PlacementGroupId, ShardIndex)>> = BTreeMap::new();
+    let mut reassigned_slots_by_disk: BTreeMap<DiskId, Vec<(PlacementGroupId, ShardIndex)>> =
+        BTreeMap::new();
     for (placement_group_number, placement_group) in (0..).zip(&map.groups) {
         for index in
             ShardIndex::all().filter(|index| !placement_group.slot(*index).sources.is_empty())
         {
-            slots_by_disk
+            reassigned_slots_by_disk
                 .entry(placement_group.slot(index).disk)
                 .or_default()
                 .push((PlacementGroupId(placement_group_number), index));
         }
     }
     ensure!(
-        !slots_by_disk.is_empty(),
+        !reassigned_slots_by_disk.is_empty(),
         "no placement group slots were reassigned from the lost disk"
     );
     let epoch = map.epoch;
-    let repair_commands = slots_by_disk
+    let repair_commands = reassigned_slots_by_disk
         .into_iter()
         .map(|(disk, slots)| ClusterCommand::SlotsRepaired { disk, epoch, slots });
     let mut repair_times = repair_commands
@@ -234,7 +239,7 @@ fn measure_disk_loss(
         .collect::<Result<Vec<_>>>()?;
     Ok(vec![
         time_measurement("disk loss: reassigning its slots", reassignment_time),
-        time_measurement("disk loss: updating a replica's view", refresh_time),
+        time_measurement("disk loss: updating a replica's view", view_refresh_time),
         Measurement::new(
             "disk loss: map changes sent to all nodes, MB",
             GrowthLimit::Counted,
@@ -273,7 +278,7 @@ fn measure_node_addition(group: &mut ClusterGroup, disk_count: u32) -> Result<Me
 /// check whether enough shards would remain without those nodes.
 fn measure_silent_nodes(group: &mut ClusterGroup, disk_count: u32) -> Result<Measurement> {
     for node in SILENT_NODE_COUNT..=disk_count {
-        send_heartbeat(group, node, UPTIME_MARKED_DOWN)?;
+        send_heartbeat_and_get_size(group, node, UPTIME_MARKED_DOWN)?;
     }
     let (commands, _) = group.run_failure_detector(UPTIME_MARKED_DOWN)?;
     let is_mark_down = |command: &&ClusterCommand| {
@@ -292,7 +297,7 @@ fn measure_silent_nodes(group: &mut ClusterGroup, disk_count: u32) -> Result<Mea
     );
     group.apply(&commands)?;
     for node in SILENT_NODE_COUNT..=disk_count {
-        send_heartbeat(group, node, UPTIME_MARKED_OUT)?;
+        send_heartbeat_and_get_size(group, node, UPTIME_MARKED_OUT)?;
     }
     let elapsed = median_time(COMMAND_REPEATS, || {
         let (commands, elapsed) = group.run_failure_detector(UPTIME_MARKED_OUT)?;

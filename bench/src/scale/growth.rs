@@ -73,7 +73,7 @@ impl Measurement {
     /// Sets a noise floor: the growth check treats smaller values as equal to it. A time of a few
     /// microseconds shows only that a small cluster fits in the CPU caches, not how much work was
     /// done.
-    pub(super) fn with_floor(self, floor: f64) -> Self {
+    pub(super) fn with_noise_floor(self, floor: f64) -> Self {
         Self { floor, ..self }
     }
 }
@@ -84,7 +84,7 @@ struct Row {
     label: String,
     growth_limit: GrowthLimit,
     values: [f64; SIZE_COUNT],
-    floor: f64,
+    noise_floor: f64,
 }
 
 impl Row {
@@ -110,7 +110,8 @@ impl Row {
         self.values.windows(2).all(|pair| match pair {
             [smaller_size_value, larger_size_value] => {
                 *larger_size_value
-                    <= smaller_size_value.max(self.floor) * self.growth_limit.max_growth_factor()
+                    <= smaller_size_value.max(self.noise_floor)
+                        * self.growth_limit.max_growth_factor()
             }
             _ => true,
         })
@@ -147,7 +148,7 @@ impl ScalingTable {
                 label: measurement.label,
                 growth_limit: measurement.growth,
                 values,
-                floor: measurement.floor,
+                noise_floor: measurement.floor,
             }
         };
         Self {
@@ -249,7 +250,7 @@ mod tests {
             label: "x".to_owned(),
             growth_limit,
             values,
-            floor: 0.0,
+            noise_floor: 0.0,
         }
     }
 
@@ -280,7 +281,7 @@ mod tests {
     #[test]
     fn values_below_the_noise_floor_count_as_the_floor() {
         let noisy_row = |values| Row {
-            floor: 0.01,
+            noise_floor: 0.01,
             ..row(GrowthLimit::Proportional, values)
         };
         assert!(noisy_row([0.0001, 0.005, 0.2]).is_within_limit());

@@ -142,7 +142,7 @@ fn measure(arguments: &ScaleArguments, stop_flag: &AtomicBool) -> Result<Vec<Sca
     let mut tables = if arguments.only_users {
         Vec::new()
     } else {
-        measure_storage(arguments, &run, dir.path())?
+        measure_objects_disks_and_nodes(arguments, &run, dir.path())?
     };
 
     run.progress_bar
@@ -165,7 +165,7 @@ fn measure(arguments: &ScaleArguments, stop_flag: &AtomicBool) -> Result<Vec<Sca
 }
 
 /// Measures growth with the number of objects, disks and nodes.
-fn measure_storage(
+fn measure_objects_disks_and_nodes(
     arguments: &ScaleArguments,
     run: &ScaleRun<'_>,
     dir: &Path,

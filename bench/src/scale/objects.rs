@@ -11,7 +11,7 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
-use tenfour_metadata::server::bench::{IndexGroup, OBJECT_GROUP_ID};
+use tenfour_metadata::server::bench::{OBJECT_GROUP_ID, ObjectGroup};
 use tenfour_metadata_client::api::{Envelope, Fence, IndexCommand, Precondition, Watermark};
 use tenfour_report::units::ByteSize;
 use tenfour_types::limits::{KEY_SLOTS, TOTAL_SHARDS};
@@ -34,7 +34,7 @@ const GOLDEN_RATIO_STEP: u32 = 0x9e37_79b1;
 /// that it kept to deduplicate retries.
 const BATCH_SIZE: u64 = 4096;
 /// Disk space per object, including headroom for compaction.
-const DISK_BYTES_PER_OBJECT: u64 = 250;
+const ESTIMATED_DISK_BYTES_PER_OBJECT: u64 = 250;
 /// Disk space that must remain free.
 const FREE_BYTES_MIN: u64 = 1 << 30;
 /// Maximum time to wait for background compaction.
@@ -61,7 +61,7 @@ pub(super) fn key(number: u64) -> Result<ObjectKey> {
 pub(super) fn check_free_space(dir: &Path, object_count: u64) -> Result<()> {
     let (available_bytes, needed_bytes) = (
         free_bytes(dir)?,
-        object_count * DISK_BYTES_PER_OBJECT + FREE_BYTES_MIN,
+        object_count * ESTIMATED_DISK_BYTES_PER_OBJECT + FREE_BYTES_MIN,
     );
     if available_bytes < needed_bytes {
         bail!(
@@ -92,7 +92,7 @@ pub(super) fn measure(
 ) -> Result<Vec<Measurement>> {
     let pid = std::process::id();
     let (initial_cpu_seconds, mut elapsed) = (cpu_seconds(pid)?, Duration::ZERO);
-    let mut group = IndexGroup::open(dir)?;
+    let mut group = ObjectGroup::open(dir)?;
     if start == 0 {
         group.apply(&initial_commands())?;
     }
@@ -104,7 +104,7 @@ pub(super) fn measure(
             dir.display()
         );
         let batch_end = end.min(batch_start + BATCH_SIZE);
-        elapsed += store(&mut group, batch_start, batch_end)?;
+        elapsed += store_objects(&mut group, batch_start, batch_end)?;
         run.progress_bar.inc(batch_end - batch_start);
     }
     wait_for_compaction(run)?;
@@ -136,12 +136,12 @@ pub(super) fn measure(
 
 /// Commands that initialise a new group.
 fn initial_commands() -> Vec<Envelope<IndexCommand>> {
-    let slots_fence = Fence::Slots(vec![OBJECT_GROUP_ID; usize::from(KEY_SLOTS)]);
+    let key_slot_owners = Fence::KeySlotOwners(vec![OBJECT_GROUP_ID; usize::from(KEY_SLOTS)]);
     let limit = u32::MAX;
     let commands = [
         IndexCommand::Fence {
             number: 1,
-            fence: slots_fence,
+            fence: key_slot_owners,
         },
         IndexCommand::Fence {
             number: 2,
@@ -150,7 +150,7 @@ fn initial_commands() -> Vec<Envelope<IndexCommand>> {
         // The first `CountUsage` counts object versions, and the second counts multipart uploads.
         IndexCommand::CountUsage { limit },
         IndexCommand::CountUsage { limit },
-        IndexCommand::IndexStripes { limit },
+        IndexCommand::BuildStripeIndex { limit },
     ];
     commands.into_iter().map(internal_command).collect()
 }
@@ -169,7 +169,7 @@ fn internal_command(command: IndexCommand) -> Envelope<IndexCommand> {
 /// Stores objects `start..end`. Then advances the lease's watermark past those commands, as a
 /// gateway does once it will not retry them, so that the group discards their stored replies.
 /// Returns the time spent applying the commands.
-pub(super) fn store(group: &mut IndexGroup, start: u64, end: u64) -> Result<Duration> {
+pub(super) fn store_objects(group: &mut ObjectGroup, start: u64, end: u64) -> Result<Duration> {
     let commands = (start..end).map(put_command).collect::<Result<Vec<_>>>()?;
     let watermark = Watermark {
         commands_below: end + 1,
@@ -334,12 +334,12 @@ mod tests {
     #[test]
     fn objects_stored_in_two_batches_are_all_read() {
         let dir = tempfile::tempdir().unwrap();
-        let mut group = IndexGroup::open(dir.path()).unwrap();
+        let mut group = ObjectGroup::open(dir.path()).unwrap();
         group.apply(&initial_commands()).unwrap();
-        store(&mut group, 0, 3_333).unwrap();
+        store_objects(&mut group, 0, 3_333).unwrap();
         drop(group);
-        let mut group = IndexGroup::open(dir.path()).unwrap();
-        store(&mut group, 3_333, 10_000).unwrap();
+        let mut group = ObjectGroup::open(dir.path()).unwrap();
+        store_objects(&mut group, 3_333, 10_000).unwrap();
         drop(group);
         let measurements = reading::measure(dir.path(), 10_000).unwrap();
         assert!(measurements.len() > 10, "{measurements:?}");

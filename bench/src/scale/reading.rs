@@ -11,7 +11,7 @@ use crate::processes::peak_rss_kib;
 use anyhow::{Result, bail, ensure};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
-use tenfour_metadata::server::bench::{IndexGroup, MeasuredResponse};
+use tenfour_metadata::server::bench::{MeasuredResponse, ObjectGroup};
 use tenfour_metadata_client::api::index::{STRIPES_MAX, StripeSelector, VersionsRequest};
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse, ListRequest};
 use tenfour_types::PlacementGroupId;
@@ -62,18 +62,18 @@ pub fn run_reader(arguments: &ReaderArguments) -> Result<()> {
 /// Total cost of several queries.
 #[derive(Default)]
 struct QueryTotals {
-    queries: u32,
+    query_count: u32,
     elapsed: Duration,
     rows: u64,
-    bytes: u64,
+    response_bytes: u64,
 }
 
 impl QueryTotals {
     fn add<A>(&mut self, reply: &MeasuredResponse<A>) {
-        self.queries += 1;
+        self.query_count += 1;
         self.elapsed += reply.elapsed;
         self.rows += reply.rows;
-        self.bytes += reply.bytes;
+        self.response_bytes += reply.bytes;
     }
 
     /// Returns the time, rows and bytes, each divided by `divisor`.
@@ -97,7 +97,7 @@ impl QueryTotals {
             Measurement::new(
                 format!("{label}: bytes sent"),
                 count_limit,
-                self.bytes as f64 / divisor,
+                self.response_bytes as f64 / divisor,
             ),
         ]
     }
@@ -106,7 +106,7 @@ impl QueryTotals {
     fn per_query_measurements(&self, label: &str) -> [Measurement; 3] {
         self.to_measurements(
             label,
-            f64::from(self.queries),
+            f64::from(self.query_count),
             [GrowthLimit::Constant, GrowthLimit::Fixed],
         )
     }
@@ -118,7 +118,7 @@ pub(super) fn measure(dir: &Path, object_count: u64) -> Result<Vec<Measurement>>
     for _ in 0..OPEN_REPEATS {
         drop(open_group.take());
         let start_time = Instant::now();
-        open_group = Some(IndexGroup::open(dir)?);
+        open_group = Some(ObjectGroup::open(dir)?);
         open_times.push(start_time.elapsed());
     }
     let Some(group) = open_group else {
@@ -132,11 +132,11 @@ pub(super) fn measure(dir: &Path, object_count: u64) -> Result<Vec<Measurement>>
     )];
 
     measurements.extend(measure_lookups(&group, object_count)?.per_query_measurements("GET"));
-    let last_page_span = (u128::from(LAST_PAGE_KEYS) << 32) / u128::from(object_count);
+    let last_page_ring_distance = (u128::from(LAST_PAGE_KEYS) << 32) / u128::from(object_count);
     let pages = [
         ("first", None),
         ("middle", Some(1 << 31)),
-        ("last", Some(u32::MAX - last_page_span as u32)),
+        ("last", Some(u32::MAX - last_page_ring_distance as u32)),
     ];
     for (page_name, start_position) in pages {
         measurements.extend(
@@ -179,7 +179,7 @@ pub(super) fn measure(dir: &Path, object_count: u64) -> Result<Vec<Measurement>>
 }
 
 /// Runs the metadata lookup of a GET, for objects spread across the whole key range.
-fn measure_lookups(group: &IndexGroup, object_count: u64) -> Result<QueryTotals> {
+fn measure_lookups(group: &ObjectGroup, object_count: u64) -> Result<QueryTotals> {
     let mut totals = QueryTotals::default();
     for index in 0..LOOKUP_COUNT {
         let (key, range) = (
@@ -202,8 +202,8 @@ fn measure_lookups(group: &IndexGroup, object_count: u64) -> Result<QueryTotals>
 }
 
 fn measure_list_pages(
-    group: &IndexGroup,
-    start_position: Option<u32>,
+    group: &ObjectGroup,
+    start_ring_position: Option<u32>,
     delimiter: Option<&str>,
 ) -> Result<QueryTotals> {
     let mut totals = QueryTotals::default();
@@ -212,7 +212,7 @@ fn measure_list_pages(
             bucket: BUCKET,
             prefix: "data/".to_owned(),
             delimiter: delimiter.map(str::to_owned),
-            after: start_position.map(key_at_position),
+            after: start_ring_position.map(key_at_position),
             limit: LIST_KEYS_MAX as u32,
         };
         let reply = group.query(&IndexQuery::List(request))?;
@@ -231,7 +231,7 @@ fn measure_list_pages(
 
 /// Reads pages as a lifecycle scan does, from starting points spread across the key range. A scan
 /// visits each version once, so the cost per version is reported.
-fn measure_lifecycle_scan(group: &IndexGroup) -> Result<[Measurement; 3]> {
+fn measure_lifecycle_scan(group: &ObjectGroup) -> Result<[Measurement; 3]> {
     let (mut totals, mut version_count) = (QueryTotals::default(), 0);
     for index in 0..PAGES_PER_LISTING {
         let request = VersionsRequest {
@@ -262,16 +262,16 @@ fn measure_lifecycle_scan(group: &IndexGroup) -> Result<[Measurement; 3]> {
 
 /// Reads the stripes of one placement group, as repair does. The stripe count grows tenfold with
 /// each size, so the cost per stripe is reported.
-fn measure_stripe_scan(group: &IndexGroup, object_count: u64) -> Result<[Measurement; 3]> {
+fn measure_stripe_scan(group: &ObjectGroup, object_count: u64) -> Result<[Measurement; 3]> {
     let (mut totals, mut cursor, mut stripe_count) = (QueryTotals::default(), None, 0);
     loop {
         let selectors = vec![StripeSelector::Group(PlacementGroupId(0))];
-        let reply = group.query(&IndexQuery::StripesAt {
+        let reply = group.query(&IndexQuery::StripesMatching {
             selectors,
             after: cursor,
             limit: STRIPES_MAX as u32,
         })?;
-        let IndexResponse::StripesAt(Some(page)) = &reply.response else {
+        let IndexResponse::StripesMatching(Some(page)) = &reply.response else {
             bail!("cannot list a placement group's stripes: the stripe index is not complete")
         };
         stripe_count += page.items.len() as u64;
@@ -290,7 +290,8 @@ fn measure_stripe_scan(group: &IndexGroup, object_count: u64) -> Result<[Measure
     );
     // Check the row count directly. A full table scan also reads a constant number of rows per
     // stripe found, so the growth check alone would not detect one.
-    let max_rows = stripe_count * ROWS_PER_STRIPE + u64::from(totals.queries) * EXTRA_ROWS_PER_PAGE;
+    let max_rows =
+        stripe_count * ROWS_PER_STRIPE + u64::from(totals.query_count) * EXTRA_ROWS_PER_PAGE;
     ensure!(
         totals.rows <= max_rows,
         "{} rows were read to find {stripe_count} stripes: the stripe index was not used",
@@ -303,7 +304,7 @@ fn measure_stripe_scan(group: &IndexGroup, object_count: u64) -> Result<[Measure
         growth_limits,
     );
     Ok([
-        time_measurement.with_floor(ROW_READ_FLOOR_US),
+        time_measurement.with_noise_floor(ROW_READ_FLOOR_US),
         rows_measurement,
         bytes_measurement,
     ])

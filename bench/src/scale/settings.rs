@@ -15,18 +15,18 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use tenfour_access::directory::{self, Entity, PolicyHolder};
 use tenfour_metadata::restore::{ReplicaLocation, RestoreInput, RestoreSource, stage_restore};
-use tenfour_metadata::server::bench::{ClusterGroup, IndexGroup};
+use tenfour_metadata::server::bench::{ClusterGroup, ObjectGroup};
 use tenfour_metadata::{MetadataServer, MetadataServerConfig};
 use tenfour_metadata_client::api::cluster::{BucketChange, BucketSettings, IdentityChange};
 use tenfour_metadata_client::api::{ClusterCommand, Config, User};
 use tenfour_metadata_client::backup::{Backup, Catalogue, Chain, GroupSnapshot, UsedIds};
 use tenfour_metadata_client::{Metadata, MetadataConfig};
-use tenfour_ops::requester::{POLICY_DOCUMENT, Requester, directory};
+use tenfour_ops::requester::{POLICY_DOCUMENT, Requester, iam_directory};
 use tenfour_ops::transfer::Authorize as _;
 use tenfour_rdma::ClusterKey;
 use tenfour_types::{BucketName, ClusterId, Scaled};
 
-const CLUSTER: ClusterId = ClusterId([7; 16]);
+const CLUSTER_ID: ClusterId = ClusterId([7; 16]);
 const SECRET: &str = "a secret key as long as a real one: 40 B";
 const BUCKETS_PER_USER: u64 = 2;
 /// Number of users created per command.
@@ -34,7 +34,7 @@ const USERS_PER_BATCH: u64 = 200;
 /// Number of policy changes measured for each kind of policy (user and bucket). Another 10% run
 /// first, unmeasured, as a warm-up.
 const MEASURED_CHANGES: u64 = 200;
-const MEASURED_REQUESTS: u64 = 20_000;
+const MEASURED_AUTHORIZATIONS: u64 = 20_000;
 /// Number of distinct users whose requests `measure_authorization` authorizes.
 const ACTIVE_USERS: u64 = 20;
 const START_TIMEOUT: Duration = Duration::from_secs(120);
@@ -49,10 +49,10 @@ pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, user_count: u64) -> Result
         ClusterKey::generate(),
         BTreeMap::from([(1, listen_address)]),
     );
-    let client_config = MetadataConfig::new(CLUSTER, cluster_key.clone(), vec![listen_address]);
+    let client_config = MetadataConfig::new(CLUSTER_ID, cluster_key.clone(), vec![listen_address]);
     let mut replica_config = MetadataServerConfig::new(
         1,
-        CLUSTER,
+        CLUSTER_ID,
         cluster_key,
         peers,
         listen_address,
@@ -84,7 +84,8 @@ pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, user_count: u64) -> Result
                 may_read(&metadata.config(), 0)?,
                 "a user cannot read its own bucket"
             );
-            let gateway_start_measurement = cpu_time_measurement("gateway start", initial_cpu_time);
+            let gateway_start_measurement =
+                measure_cpu_time_since("gateway start", initial_cpu_time);
             let mut measurements = vec![
                 measure_policy_change(
                     "user policy change",
@@ -106,7 +107,7 @@ pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, user_count: u64) -> Result
             run.check_interrupted()?;
             let initial_cpu_time = cpu_time();
             let backup = back_up(&metadata).await?;
-            measurements.push(cpu_time_measurement("backup", initial_cpu_time));
+            measurements.push(measure_cpu_time_since("backup", initial_cpu_time));
             let backup_bytes: u64 = backup
                 .0
                 .snapshots
@@ -143,7 +144,7 @@ pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, user_count: u64) -> Result
             Ok(())
         },
     ))?;
-    measurements.push(cpu_time_measurement(
+    measurements.push(measure_cpu_time_since(
         "restore, replica start and first read",
         initial_cpu_time,
     ));
@@ -159,7 +160,7 @@ fn read_clock(clock: ClockId) -> Duration {
     clock_gettime(clock).try_into().unwrap_or_default()
 }
 
-fn cpu_time_measurement(label: &str, initial_cpu_time: Duration) -> Measurement {
+fn measure_cpu_time_since(label: &str, initial_cpu_time: Duration) -> Measurement {
     Measurement::new(
         format!("{label}: ms"),
         GrowthLimit::Proportional,
@@ -209,9 +210,9 @@ fn bucket_name(user_number: u64, bucket_number: u64) -> Result<BucketName> {
 }
 
 /// Returns a policy for a user's first bucket that denies GetObject if `denies_get`, and
-/// DeleteObject otherwise. `principal` is either empty, or the `Principal` element followed by a
+/// DeleteObject otherwise. `principal_json_prefix` is either empty, or the `Principal` element followed by a
 /// comma.
-fn build_policy(user_number: u64, denies_get: bool, principal: &str) -> Result<String> {
+fn build_policy(user_number: u64, denies_get: bool, principal_json_prefix: &str) -> Result<String> {
     let (action, bucket) = (
         if denies_get {
             "s3:GetObject"
@@ -221,7 +222,7 @@ fn build_policy(user_number: u64, denies_get: bool, principal: &str) -> Result<S
         bucket_name(user_number, 0)?,
     );
     let statement = format!(
-        r#"{principal}"Effect":"Deny","Action":"{action}","Resource":"arn:aws:s3:::{bucket}/*""#
+        r#"{principal_json_prefix}"Effect":"Deny","Action":"{action}","Resource":"arn:aws:s3:::{bucket}/*""#
     );
     Ok(format!(
         r#"{{"Version":"2012-10-17","Statement":[{{{statement}}}]}}"#
@@ -237,13 +238,15 @@ fn bucket_policy(user_number: u64, denies_get: bool) -> Result<String> {
 fn populate_replica(run: &ScaleRun<'_>, replica_dir: &Path, user_count: u64) -> Result<()> {
     let (mut cluster_group, mut index_group) = (
         ClusterGroup::open(replica_dir)?,
-        IndexGroup::open(replica_dir)?,
+        ObjectGroup::open(replica_dir)?,
     );
-    for (revision, first_user) in (0..).zip((0..user_count).step_by(USERS_PER_BATCH as usize)) {
+    for (identity_revision, first_user) in
+        (0..).zip((0..user_count).step_by(USERS_PER_BATCH as usize))
+    {
         run.check_interrupted()?;
         let (mut change, mut bucket_commands) = (
             IdentityChange {
-                revision,
+                expected_revision: identity_revision,
                 ..IdentityChange::default()
             },
             Vec::new(),
@@ -319,11 +322,11 @@ fn user_policy_command(
         credentials_for_user(user_number).display_name,
         build_policy(user_number, denies_get, "")?,
     );
-    let documents = directory(config)
+    let documents = iam_directory(config)
         .put_inline_policy(PolicyHolder::User(&name), POLICY_DOCUMENT, &policy_text)?
         .documents;
     let change = IdentityChange {
-        revision: config.identities.revision,
+        expected_revision: config.identities.revision,
         documents,
         ..IdentityChange::default()
     };
@@ -386,7 +389,7 @@ async fn measure_policy_change(
 /// Measures authorization, the only part of a GET that uses the user and bucket configuration.
 fn measure_authorization(config: &Config, user_count: u64) -> Result<Measurement> {
     let initial_cpu_time = read_clock(ClockId::ThreadCPUTime);
-    for request_number in 0..MEASURED_REQUESTS {
+    for request_number in 0..MEASURED_AUTHORIZATIONS {
         ensure!(
             may_read(
                 config,
@@ -396,7 +399,7 @@ fn measure_authorization(config: &Config, user_count: u64) -> Result<Measurement
         );
     }
     let microseconds = (read_clock(ClockId::ThreadCPUTime) - initial_cpu_time).as_secs_f64() * 1e6
-        / MEASURED_REQUESTS as f64;
+        / MEASURED_AUTHORIZATIONS as f64;
     Ok(Measurement::new(
         "GET authorization: µs",
         GrowthLimit::Constant,
@@ -415,7 +418,7 @@ async fn back_up(metadata: &Metadata) -> Result<(Catalogue, Vec<Vec<u8>>)> {
         let bytes = snapshot.len() as u64;
         catalogue_entries.push(GroupSnapshot {
             group: export.group,
-            applied: export.applied,
+            applied: export.applied_index,
             first_chunk: 1,
             chunk_count: 1,
             bytes,
@@ -424,7 +427,7 @@ async fn back_up(metadata: &Metadata) -> Result<(Catalogue, Vec<Vec<u8>>)> {
     }
     Ok((
         Catalogue {
-            cluster: CLUSTER,
+            cluster: CLUSTER_ID,
             number: 1,
             created_ms: 1,
             snapshots: catalogue_entries,

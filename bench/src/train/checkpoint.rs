@@ -20,7 +20,7 @@ pub(super) struct Checkpoint {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Direction {
+pub(super) enum CheckpointPhase {
     Save,
     Resume,
 }
@@ -71,7 +71,7 @@ impl Checkpoint {
     }
 
     /// Reads back the first `part_count` parts of a rank's state, stopping early at `deadline`.
-    pub(super) async fn resume(
+    pub(super) async fn read_back(
         &self,
         rank: u16,
         part_count: usize,
@@ -99,7 +99,7 @@ impl Checkpoint {
     /// Runs all ranks concurrently, one per worker.
     pub(super) async fn run_all_ranks(
         &self,
-        direction: Direction,
+        direction: CheckpointPhase,
         workers: Vec<Worker>,
     ) -> Result<RequestStats> {
         let mut rank_tasks = JoinSet::new();
@@ -108,12 +108,12 @@ impl Checkpoint {
             rank_tasks.spawn(async move {
                 let mut stats = RequestStats::new()?;
                 match direction {
-                    Direction::Save => {
+                    CheckpointPhase::Save => {
                         checkpoint.save(rank, None, &mut worker, &mut stats).await?;
                     }
-                    Direction::Resume => {
+                    CheckpointPhase::Resume => {
                         checkpoint
-                            .resume(rank, usize::MAX, None, &mut worker, &mut stats)
+                            .read_back(rank, usize::MAX, None, &mut worker, &mut stats)
                             .await?;
                     }
                 }

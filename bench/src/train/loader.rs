@@ -4,7 +4,7 @@
 //! simulates the GPU: each batch takes the configured step time, and the GPU can accept the next
 //! batch while it computes the current one.
 
-use super::read::{ObjectCursor, read_images};
+use super::read::{ObjectCursor, read_image_batch};
 use super::set::{DataSet, Object};
 use super::tally::RequestStats;
 use crate::transport::Worker;
@@ -83,7 +83,7 @@ fn distribute(objects: &[Object], chunk_size: usize, worker_count: usize) -> Vec
 }
 
 pub(super) struct TrainingResult {
-    pub(super) images: u64,
+    pub(super) images_processed: u64,
     /// Time that the GPU spent waiting for images.
     pub(super) gpu_idle_time: Duration,
     pub(super) stats: RequestStats,
@@ -106,7 +106,7 @@ pub(super) async fn train(
             objects,
             plan,
             BatchBuilder {
-                sender,
+                batch_size_sender: sender,
                 batch_size: plan.batch_size as u64,
                 pending_images: 0,
             },
@@ -119,10 +119,10 @@ pub(super) async fn train(
     };
     let mut image_count = 0;
     while let Some(mut queue) = queues.pop_front() {
-        let Some(batch_result) = queue.recv().await else {
+        let Some(batch_size_result) = queue.recv().await else {
             continue;
         };
-        let images_in_batch = batch_result?;
+        let images_in_batch = batch_size_result?;
         image_count += images_in_batch;
         queues.push_back(queue);
         sleep_until(gpu.accept_batch(
@@ -137,7 +137,7 @@ pub(super) async fn train(
         stats.merge(&result??)?;
     }
     Ok(TrainingResult {
-        images: image_count,
+        images_processed: image_count,
         gpu_idle_time: gpu.idle_time,
         stats,
     })
@@ -153,7 +153,7 @@ async fn run_worker(
     let mut stats = RequestStats::new()?;
     if plan.uses_get_many {
         for images in objects.chunks(plan.batch_size) {
-            let result = read_images(&data_set, images, &mut worker, &mut stats).await;
+            let result = read_image_batch(&data_set, images, &mut worker, &mut stats).await;
             batch_builder
                 .send(result.map(|()| images.len() as u64))
                 .await;
@@ -179,7 +179,7 @@ async fn run_worker(
 
 /// Counts images as they arrive, and tells the simulated GPU the size of each completed batch.
 struct BatchBuilder {
-    sender: mpsc::Sender<Result<u64>>,
+    batch_size_sender: mpsc::Sender<Result<u64>>,
     batch_size: u64,
     pending_images: u64,
 }
@@ -203,7 +203,7 @@ impl BatchBuilder {
     async fn send(&self, batch: Result<u64>) {
         // Sending fails only if another worker has failed, which drops the receiver and also aborts
         // this task.
-        let _ = self.sender.send(batch).await;
+        let _ = self.batch_size_sender.send(batch).await;
     }
 }
 
@@ -216,13 +216,13 @@ struct Gpu {
 }
 
 impl Gpu {
-    /// Accepts a batch that arrives at `now`. `fraction` is its size relative to a full batch.
+    /// Accepts a batch that arrives at `now`. `batch_fraction` is its size relative to a full batch.
     /// Returns the time at which its computation starts, which is also when the GPU can accept the
     /// next batch.
-    fn accept_batch(&mut self, now: Instant, fraction: f64) -> Instant {
+    fn accept_batch(&mut self, now: Instant, batch_fraction: f64) -> Instant {
         self.idle_time += now.saturating_duration_since(self.busy_until);
         let starts_at = now.max(self.busy_until);
-        self.busy_until = starts_at + self.step_time.mul_f64(fraction);
+        self.busy_until = starts_at + self.step_time.mul_f64(batch_fraction);
         starts_at
     }
 }

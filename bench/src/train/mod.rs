@@ -26,7 +26,7 @@ use super::cost::Cost;
 use super::gateway::{BenchGateway, GatewayArguments};
 use super::transport::Transport;
 use anyhow::{Context, Result, bail, ensure};
-use checkpoint::{Checkpoint, Direction};
+use checkpoint::{Checkpoint, CheckpointPhase};
 use clap::value_parser;
 use loader::TrainingPlan;
 use report::Row;
@@ -101,31 +101,31 @@ pub struct TrainArguments {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Workload {
-    Images,
-    Batches,
-    Shards,
-    Save,
-    Resume,
+    SingleImageGets,
+    BatchedImageGets,
+    TarShards,
+    CheckpointSave,
+    CheckpointResume,
     Tenants,
 }
 
 impl Workload {
     const ALL: [Self; 6] = [
-        Self::Images,
-        Self::Batches,
-        Self::Shards,
-        Self::Save,
-        Self::Resume,
+        Self::SingleImageGets,
+        Self::BatchedImageGets,
+        Self::TarShards,
+        Self::CheckpointSave,
+        Self::CheckpointResume,
         Self::Tenants,
     ];
 
     fn name(self) -> &'static str {
         match self {
-            Self::Images => "images",
-            Self::Batches => "batches",
-            Self::Shards => "shards",
-            Self::Save => "save",
-            Self::Resume => "resume",
+            Self::SingleImageGets => "images",
+            Self::BatchedImageGets => "batches",
+            Self::TarShards => "shards",
+            Self::CheckpointSave => "save",
+            Self::CheckpointResume => "resume",
             Self::Tenants => "tenants",
         }
     }
@@ -155,9 +155,9 @@ impl TrainArguments {
 
     fn is_enabled(&self, workload: Workload) -> bool {
         match workload {
-            Workload::Images | Workload::Shards => true,
-            Workload::Batches => self.batch_buffer_size().is_some(),
-            Workload::Save | Workload::Resume => self.ranks > 0,
+            Workload::SingleImageGets | Workload::TarShards => true,
+            Workload::BatchedImageGets => self.batch_buffer_size().is_some(),
+            Workload::CheckpointSave | Workload::CheckpointResume => self.ranks > 0,
             Workload::Tenants => self.tenants > 0,
         }
     }
@@ -180,7 +180,7 @@ impl TrainArguments {
 
 pub async fn run(arguments: TrainArguments) -> Result<()> {
     arguments.validate()?;
-    let gateway = BenchGateway::find(&arguments.gateway)?;
+    let gateway = BenchGateway::resolve(&arguments.gateway)?;
     let image_count = arguments.images as usize;
     let data_set = DataSet::new(
         arguments.seed,
@@ -195,7 +195,7 @@ pub async fn run(arguments: TrainArguments) -> Result<()> {
     };
     let routes = bench.connect_routes().await?;
     let upload_result =
-        store::upload_missing_objects(&bench.data_set, &gateway.ensure_bucket_client().await?)
+        store::upload_missing_objects(&bench.data_set, &gateway.create_bucket_and_client().await?)
             .await;
     let uploaded_count = upload_result
         .with_context(|| format!("failed to store the data set at {}", gateway.http_endpoint))?;
@@ -205,7 +205,7 @@ pub async fn run(arguments: TrainArguments) -> Result<()> {
         .filter(|workload| arguments.is_enabled(*workload))
     {
         for (route, transport) in &routes {
-            if workload == Workload::Batches && route.is_none() {
+            if workload == Workload::BatchedImageGets && route.is_none() {
                 continue;
             }
             let row = bench.measure(workload, route, transport).await;
@@ -218,7 +218,7 @@ pub async fn run(arguments: TrainArguments) -> Result<()> {
                 "{} over {}: {} operations in {:.1} s",
                 workload.name(),
                 row.transport,
-                row.operations,
+                row.operation_count,
                 row.cost.elapsed_seconds
             );
             rows.push(row);
@@ -266,7 +266,9 @@ impl Bench<'_> {
 
     async fn connect(&self, route: &Route, worker_count: usize) -> Result<Transport> {
         let Some(endpoint) = route else {
-            return Ok(Transport::http(self.gateway.ensure_bucket_client().await?));
+            return Ok(Transport::http(
+                self.gateway.create_bucket_and_client().await?,
+            ));
         };
         let worker_count_and_buffer_bytes =
             (worker_count, self.arguments.max_buffer_size().as_usize());
@@ -287,15 +289,15 @@ impl Bench<'_> {
         transport: &Transport,
     ) -> Result<Row> {
         match workload {
-            Workload::Images | Workload::Batches | Workload::Shards => {
+            Workload::SingleImageGets | Workload::BatchedImageGets | Workload::TarShards => {
                 self.measure_epochs(workload, transport).await
             }
-            Workload::Save => {
-                self.measure_checkpoint(workload, Direction::Save, transport)
+            Workload::CheckpointSave => {
+                self.measure_checkpoint(workload, CheckpointPhase::Save, transport)
                     .await
             }
-            Workload::Resume => {
-                self.measure_checkpoint(workload, Direction::Resume, transport)
+            Workload::CheckpointResume => {
+                self.measure_checkpoint(workload, CheckpointPhase::Resume, transport)
                     .await
             }
             Workload::Tenants => self.measure_tenants(route, transport).await,
@@ -313,11 +315,11 @@ impl Bench<'_> {
             epochs,
             batch_size,
             step_time,
-            uses_get_many: workload == Workload::Batches,
+            uses_get_many: workload == Workload::BatchedImageGets,
         };
         let worker_count = usize::from(arguments.workers);
         let assignments = match workload {
-            Workload::Images | Workload::Batches => {
+            Workload::SingleImageGets | Workload::BatchedImageGets => {
                 plan.assign_shuffled_images(&self.data_set, worker_count)
             }
             _ => plan.assign_shards_in_order(&self.data_set, worker_count),
@@ -337,12 +339,12 @@ impl Bench<'_> {
         Ok(Row {
             workload,
             transport: transport.name.clone(),
-            operations: training_result.images,
+            operation_count: training_result.images_processed,
             bytes: training_result.stats.bytes,
-            latency: training_result.stats,
+            latency_stats: training_result.stats,
             cost,
             gpu_idle_time: (step_time > Duration::ZERO).then_some(training_result.gpu_idle_time),
-            cache_hits: cache_hits.filter(|_| workload != Workload::Shards),
+            cache_hits: cache_hits.filter(|_| workload != Workload::TarShards),
             tenant_stats: Vec::new(),
         })
     }
@@ -350,19 +352,19 @@ impl Bench<'_> {
     async fn measure_checkpoint(
         &self,
         workload: Workload,
-        direction: Direction,
+        direction: CheckpointPhase,
         transport: &Transport,
     ) -> Result<Row> {
         let workers = transport.workers(usize::from(self.arguments.ranks));
-        let checkpoint = self.checkpoint_named("checkpoint");
+        let checkpoint = self.checkpoint_under_prefix("checkpoint");
         let run_future = checkpoint.run_all_ranks(direction, workers);
         let (stats, cost) = Cost::measure(&self.gateway.processes, run_future).await?;
         Ok(Row {
             workload,
             transport: transport.name.clone(),
-            operations: stats.requests(),
+            operation_count: stats.request_count(),
             bytes: stats.bytes,
-            latency: stats,
+            latency_stats: stats,
             cost,
             gpu_idle_time: None,
             cache_hits: None,
@@ -375,24 +377,24 @@ impl Bench<'_> {
         for _ in 0..self.arguments.tenants {
             transports.push(self.connect(route, tenants::WORKERS_PER_TENANT).await?);
         }
-        let checkpoint = self.checkpoint_named("tenants");
+        let checkpoint = self.checkpoint_under_prefix("tenants");
         let duration = Duration::from_secs(self.arguments.seconds.max(1));
         let run_future = tenants::run(&self.data_set, &checkpoint, &transports, duration);
         let (tenant_stats, cost) = Cost::measure(&self.gateway.processes, run_future).await?;
         let mut total_stats = RequestStats::new()?;
         for tenant in &tenant_stats {
-            total_stats.merge(&tenant.images)?;
+            total_stats.merge(&tenant.image_requests)?;
             total_stats.merge(&tenant.other_requests)?;
         }
-        let image_stats = tenant_stats.iter().map(|tenant| &tenant.images);
+        let image_stats = tenant_stats.iter().map(|tenant| &tenant.image_requests);
         let slowest_tenant_stats = image_stats
             .max_by(|left, right| left.quantile_ms(0.99).total_cmp(&right.quantile_ms(0.99)));
         Ok(Row {
             workload: Workload::Tenants,
             transport: transport.name.clone(),
-            operations: total_stats.requests(),
+            operation_count: total_stats.request_count(),
             bytes: total_stats.bytes,
-            latency: slowest_tenant_stats
+            latency_stats: slowest_tenant_stats
                 .context("the tenants workload ran with no tenants")?
                 .clone(),
             cost,
@@ -402,7 +404,7 @@ impl Bench<'_> {
         })
     }
 
-    fn checkpoint_named(&self, name: &str) -> Checkpoint {
+    fn checkpoint_under_prefix(&self, name: &str) -> Checkpoint {
         let (bytes_per_rank, part_bytes) = (self.arguments.checkpoint.0, self.arguments.part.0);
         Checkpoint {
             prefix: format!("train/{name}/"),
@@ -413,6 +415,11 @@ impl Bench<'_> {
 
     /// Returns the gateways' cache hit counter, if available.
     async fn cache_hits(&self) -> Result<Option<u64>> {
-        Ok(self.gateway.counters().await?.get("cache_hits").copied())
+        Ok(self
+            .gateway
+            .read_counter_totals()
+            .await?
+            .get("cache_hits")
+            .copied())
     }
 }

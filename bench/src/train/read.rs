@@ -13,7 +13,7 @@ use std::time::Instant;
 pub(super) const RANGE_BYTES: u64 = 8 << 20;
 
 /// Reads and verifies a batch of images with one `get_many` call.
-pub(super) async fn read_images(
+pub(super) async fn read_image_batch(
     data_set: &DataSet,
     images: &[Object],
     worker: &mut Worker,
@@ -21,7 +21,7 @@ pub(super) async fn read_images(
 ) -> Result<()> {
     let objects = images.iter().filter_map(|image| match *image {
         Object::Image(number) => Some((data_set.key(*image), data_set.image_content(number))),
-        Object::Shard(_) => None,
+        Object::TarShard(_) => None,
     });
     let (objects, started_at): (Vec<_>, _) = (objects.collect(), Instant::now());
     worker.batch(Operation::Get, &objects).await?;
@@ -44,7 +44,7 @@ impl<'a> ObjectCursor<'a> {
     pub(super) fn new(data_set: &'a DataSet, object: Object) -> Self {
         let members = match object {
             Object::Image(_) => Vec::new(),
-            Object::Shard(number) => data_set.members(number),
+            Object::TarShard(number) => data_set.tar_members(number),
         };
         Self {
             data_set,
@@ -77,7 +77,7 @@ impl<'a> ObjectCursor<'a> {
                 );
                 (remaining_bytes, 1)
             }
-            Object::Shard(_) => {
+            Object::TarShard(_) => {
                 let bytes = remaining_bytes.min(RANGE_BYTES);
                 let data = worker.read(key, Some(self.position), bytes).await?;
                 (

@@ -15,10 +15,10 @@ pub(super) struct Row {
     /// Name of the transport.
     pub(super) transport: String,
     /// Number of images for an epoch workload; number of requests for the other workloads.
-    pub(super) operations: u64,
+    pub(super) operation_count: u64,
     /// The requests whose latency is reported: normally all. For the tenant workload, only the
     /// image GETs of the tenant with the highest p99.
-    pub(super) latency: RequestStats,
+    pub(super) latency_stats: RequestStats,
     pub(super) bytes: u64,
     pub(super) cost: Cost,
     /// Set only for epochs with a non-zero step time.
@@ -30,7 +30,7 @@ pub(super) struct Row {
 
 impl Row {
     fn operations_per_second(&self) -> f64 {
-        self.operations as f64 / self.cost.elapsed_seconds
+        self.operation_count as f64 / self.cost.elapsed_seconds
     }
 
     fn mb_per_s(&self) -> f64 {
@@ -39,7 +39,7 @@ impl Row {
 
     /// Converts a total in seconds to milliseconds per operation.
     fn ms_per_op(&self, seconds: f64) -> f64 {
-        seconds * 1e3 / self.operations.max(1) as f64
+        seconds * 1e3 / self.operation_count.max(1) as f64
     }
 
     fn gpu_idle_percent(&self) -> Option<f64> {
@@ -47,7 +47,7 @@ impl Row {
     }
 
     fn cached_percent(&self) -> Option<f64> {
-        Some(self.cache_hits? as f64 * 100.0 / self.operations.max(1) as f64)
+        Some(self.cache_hits? as f64 * 100.0 / self.operation_count.max(1) as f64)
     }
 }
 
@@ -74,18 +74,18 @@ pub(super) fn print(rows: &[Row], processes: &Processes) {
         let mut cells = vec![
             row.workload.name().to_owned(),
             row.transport.clone(),
-            row.operations.to_string(),
+            row.operation_count.to_string(),
             format!("{:.1}", row.cost.elapsed_seconds),
             format!("{:.0}", row.operations_per_second()),
             format!("{:.1}", row.mb_per_s()),
             format_percent(row.gpu_idle_percent()),
-            format!("{:.2}", row.latency.quantile_ms(0.5)),
-            format!("{:.2}", row.latency.quantile_ms(0.99)),
+            format!("{:.2}", row.latency_stats.quantile_ms(0.5)),
+            format!("{:.2}", row.latency_stats.quantile_ms(0.99)),
             format_percent(row.cached_percent()),
             format!("{:.3}", row.ms_per_op(row.cost.client_cpu_seconds)),
         ];
         if !processes.is_empty() {
-            let cpu_seconds_by_role = row.cost.cpu_seconds_by_role.iter();
+            let cpu_seconds_by_role = row.cost.server_cpu_seconds_by_role.iter();
             let role_cells = cpu_seconds_by_role
                 .map(|(role, seconds)| format!("{role} {:.3}", row.ms_per_op(*seconds)));
             cells.push(format!(
@@ -102,10 +102,14 @@ pub(super) fn print(rows: &[Row], processes: &Processes) {
          all requests for tenants.\n  p50, p99: per request; for tenants, image GETs of the \
          tenant with the highest p99. CPU: per operation."
     );
-    for batch_row in rows.iter().filter(|row| row.workload == Workload::Batches) {
+    for batch_row in rows
+        .iter()
+        .filter(|row| row.workload == Workload::BatchedImageGets)
+    {
         let cpu_ms = |row: &Row| row.ms_per_op(row.cost.total_server_cpu_seconds());
-        let is_baseline =
-            |row: &&Row| row.workload == Workload::Images && row.transport == batch_row.transport;
+        let is_baseline = |row: &&Row| {
+            row.workload == Workload::SingleImageGets && row.transport == batch_row.transport
+        };
         if let Some(single_get_row) = rows
             .iter()
             .find(is_baseline)
@@ -124,29 +128,29 @@ pub(super) fn print(rows: &[Row], processes: &Processes) {
 pub(super) fn to_json(row: &Row) -> Value {
     let tenant_to_json = |tenant: &TenantStats| {
         json!({
-            "images": tenant.images.requests(),
-            "other_requests": tenant.other_requests.requests(),
-            "bytes": tenant.images.bytes + tenant.other_requests.bytes,
-            "p50_ms": tenant.images.quantile_ms(0.5),
-            "p99_ms": tenant.images.quantile_ms(0.99),
+            "images": tenant.image_requests.request_count(),
+            "other_requests": tenant.other_requests.request_count(),
+            "bytes": tenant.image_requests.bytes + tenant.other_requests.bytes,
+            "p50_ms": tenant.image_requests.quantile_ms(0.5),
+            "p99_ms": tenant.image_requests.quantile_ms(0.99),
         })
     };
     json!({
         "load": row.workload.name(),
         "over": row.transport,
-        "operations": row.operations,
+        "operations": row.operation_count,
         "bytes": row.bytes,
         "seconds": row.cost.elapsed_seconds,
         "operations_per_second": row.operations_per_second(),
         "mb_per_s": row.mb_per_s(),
         "gpu_idle_percent": row.gpu_idle_percent(),
-        "requests": row.latency.requests(),
-        "p50_ms": row.latency.quantile_ms(0.5),
-        "p99_ms": row.latency.quantile_ms(0.99),
+        "requests": row.latency_stats.request_count(),
+        "p50_ms": row.latency_stats.quantile_ms(0.5),
+        "p99_ms": row.latency_stats.quantile_ms(0.99),
         "cached_percent": row.cached_percent(),
         "client_cpu_ms_per_operation": row.ms_per_op(row.cost.client_cpu_seconds),
         "server_cpu_ms_per_operation": row.ms_per_op(row.cost.total_server_cpu_seconds()),
-        "cpu_seconds_by_role": row.cost.cpu_seconds_by_role,
+        "cpu_seconds_by_role": row.cost.server_cpu_seconds_by_role,
         "tenants": row.tenant_stats.iter().map(tenant_to_json).collect::<Vec<_>>(),
     })
 }

@@ -1,7 +1,7 @@
 //! The training data set: images whose sizes and contents are derived from a seed, stored both as
 //! individual objects and in tar shards.
 
-use super::shard::{Member, member_bytes, shard_bytes};
+use super::shard::{TarMember, member_bytes, shard_bytes};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::ops::Range;
@@ -12,7 +12,7 @@ use tenfour_report::units::ByteSize;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Object {
     Image(usize),
-    Shard(usize),
+    TarShard(usize),
 }
 
 /// The data set. Each object key encodes every parameter that determines the object's content, so
@@ -58,14 +58,14 @@ impl DataSet {
     }
 
     pub(super) fn shards(&self) -> impl Iterator<Item = Object> {
-        (0..self.shards.len()).map(Object::Shard)
+        (0..self.shards.len()).map(Object::TarShard)
     }
 
     pub(super) fn key(&self, object: Object) -> String {
         let prefix = &self.prefix;
         match object {
             Object::Image(number) => format!("{prefix}images/{number:08}"),
-            Object::Shard(number) => {
+            Object::TarShard(number) => {
                 let (image_count, shard_count) = (self.image_sizes.len(), self.shards.len());
                 format!("{prefix}shards/{image_count}-in-{shard_count}/{number:05}.tar")
             }
@@ -75,7 +75,7 @@ impl DataSet {
     pub(super) fn object_size(&self, object: Object) -> u64 {
         match object {
             Object::Image(number) => self.image_content(number).len(),
-            Object::Shard(number) => {
+            Object::TarShard(number) => {
                 let members = self.shards.get(number).cloned().unwrap_or_default();
                 shard_bytes(
                     members
@@ -93,10 +93,10 @@ impl DataSet {
     }
 
     /// Returns the images in a shard.
-    pub(super) fn members(&self, shard_number: usize) -> Vec<Member> {
+    pub(super) fn tar_members(&self, shard_number: usize) -> Vec<TarMember> {
         let images = self.shards.get(shard_number).cloned().unwrap_or_default();
         images
-            .map(|number| Member {
+            .map(|number| TarMember {
                 name: format!("{number:08}"),
                 content: self.image_content(number),
             })

@@ -11,7 +11,7 @@ const END_MARKER_BYTES: u64 = 2 * TAR_BLOCK_BYTES;
 
 /// An image stored as a file in a tar shard.
 #[derive(Clone, Debug)]
-pub(super) struct Member {
+pub(super) struct TarMember {
     pub(super) name: String,
     pub(super) content: Pattern,
 }
@@ -27,14 +27,14 @@ pub(super) fn shard_bytes(total_member_bytes: u64) -> u64 {
 }
 
 /// Builds a shard in memory.
-pub(super) fn build_shard(members: &[Member]) -> Result<Vec<u8>> {
+pub(super) fn build_shard(members: &[TarMember]) -> Result<Vec<u8>> {
     let total_member_bytes = members
         .iter()
         .map(|member| member_bytes(member.content.len()))
         .sum();
     let mut shard = vec![0; usize::try_from(shard_bytes(total_member_bytes))?];
     let mut rest = shard.as_mut_slice();
-    for Member { name, content } in members {
+    for TarMember { name, content } in members {
         let (member, remainder) = rest.split_at_mut(usize::try_from(member_bytes(content.len()))?);
         let (header_block, body) = member.split_at_mut(BLOCK_BYTES);
         header_block.copy_from_slice(&header(name, usize::try_from(content.len())?, 0)?);
@@ -47,16 +47,16 @@ pub(super) fn build_shard(members: &[Member]) -> Result<Vec<u8>> {
 /// Verifies a shard chunk by chunk.
 pub(super) struct ShardVerifier {
     /// Members that have not been received completely.
-    members: VecDeque<Member>,
+    members: VecDeque<TarMember>,
     /// Number of bytes of the first entry in `members` that have been received.
-    position: u64,
+    offset_in_member: u64,
 }
 
 impl ShardVerifier {
-    pub(super) fn new(members: Vec<Member>) -> Self {
+    pub(super) fn new(members: Vec<TarMember>) -> Self {
         Self {
             members: members.into(),
-            position: 0,
+            offset_in_member: 0,
         }
     }
 
@@ -64,7 +64,7 @@ impl ShardVerifier {
     pub(super) fn verify(&mut self, mut chunk: &[u8]) -> Result<u64> {
         let mut completed_images = 0;
         while !chunk.is_empty() {
-            let Some(Member { name, content }) = self.members.front() else {
+            let Some(TarMember { name, content }) = self.members.front() else {
                 ensure!(
                     is_zero(chunk),
                     "unexpected data after the last image of a tar shard"
@@ -72,20 +72,20 @@ impl ShardVerifier {
                 return Ok(completed_images);
             };
             let member_size = member_bytes(content.len());
-            let section_end = match self.position {
+            let section_end = match self.offset_in_member {
                 ..TAR_BLOCK_BYTES => TAR_BLOCK_BYTES,
                 position if position < TAR_BLOCK_BYTES + content.len() => {
                     TAR_BLOCK_BYTES + content.len()
                 }
                 _ => member_size,
             };
-            let (section, remainder) =
-                chunk.split_at(usize::try_from(section_end - self.position)?.min(chunk.len()));
-            let is_intact = match self.position {
+            let (section, remainder) = chunk
+                .split_at(usize::try_from(section_end - self.offset_in_member)?.min(chunk.len()));
+            let is_intact = match self.offset_in_member {
                 ..TAR_BLOCK_BYTES => {
                     let header = header(name, usize::try_from(content.len())?, 0)?;
                     header
-                        .get(usize::try_from(self.position)?..)
+                        .get(usize::try_from(self.offset_in_member)?..)
                         .is_some_and(|rest| rest.starts_with(section))
                 }
                 position if position < TAR_BLOCK_BYTES + content.len() => {
@@ -97,9 +97,9 @@ impl ShardVerifier {
                 is_intact,
                 "image {name} in the tar shard differs from the data that was written"
             );
-            self.position += section.len() as u64;
-            if self.position == member_size {
-                (self.position, completed_images) = (0, completed_images + 1);
+            self.offset_in_member += section.len() as u64;
+            if self.offset_in_member == member_size {
+                (self.offset_in_member, completed_images) = (0, completed_images + 1);
                 self.members.pop_front();
             }
             chunk = remainder;
@@ -116,9 +116,9 @@ fn is_zero(bytes: &[u8]) -> bool {
 mod tests {
     use super::*;
 
-    fn members() -> Vec<Member> {
+    fn members() -> Vec<TarMember> {
         let sizes = [1, 512, 513, 70_000];
-        let build_member = |(number, bytes)| Member {
+        let build_member = |(number, bytes)| TarMember {
             name: format!("{number}"),
             content: Pattern::new(number, bytes),
         };
@@ -137,7 +137,7 @@ mod tests {
             .arg(dir.path())
             .status();
         assert!(status.unwrap().success());
-        for Member { name, content } in members() {
+        for TarMember { name, content } in members() {
             assert!(std::fs::read(dir.path().join(name)).unwrap() == content.to_bytes());
         }
     }

@@ -35,8 +35,8 @@ pub(super) async fn upload_missing_objects(data_set: &DataSet, bucket: &S3) -> R
         let upload_object = |object: Object| async move {
             let body = match object {
                 Object::Image(number) => Body::from(data_set.image_content(number)),
-                Object::Shard(number) => {
-                    Body::from(Bytes::from(build_shard(&data_set.members(number))?))
+                Object::TarShard(number) => {
+                    Body::from(Bytes::from(build_shard(&data_set.tar_members(number))?))
                 }
             };
             bucket.put(&data_set.key(object), body).await?;

@@ -32,7 +32,7 @@ impl RequestStats {
         Ok(())
     }
 
-    pub(super) fn requests(&self) -> u64 {
+    pub(super) fn request_count(&self) -> u64 {
         self.latency_ns.len()
     }
 

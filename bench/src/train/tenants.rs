@@ -27,7 +27,7 @@ const JOBS: [Job; 4] = [Job::Images, Job::Images, Job::Shards, Job::Checkpoints]
 pub(super) const WORKERS_PER_TENANT: usize = JOBS.len();
 
 pub(super) struct TenantStats {
-    pub(super) images: RequestStats,
+    pub(super) image_requests: RequestStats,
     /// Requests for shard ranges and checkpoint parts.
     pub(super) other_requests: RequestStats,
 }
@@ -44,7 +44,7 @@ pub(super) async fn run(
     let mut tenants = Vec::new();
     for (tenant_index, transport) in (0..).zip(transports) {
         tenants.push(TenantStats {
-            images: RequestStats::new()?,
+            image_requests: RequestStats::new()?,
             other_requests: RequestStats::new()?,
         });
         for (job, worker) in JOBS.into_iter().zip(transport.workers(WORKERS_PER_TENANT)) {
@@ -71,7 +71,7 @@ pub(super) async fn run(
             continue;
         };
         let totals = if job == Job::Images {
-            &mut tenant.images
+            &mut tenant.image_requests
         } else {
             &mut tenant.other_requests
         };
@@ -110,7 +110,7 @@ async fn save_and_resume(
             .save(tenant_index, Some(deadline), &mut worker, &mut stats)
             .await?;
         checkpoint
-            .resume(
+            .read_back(
                 tenant_index,
                 parts_saved,
                 Some(deadline),

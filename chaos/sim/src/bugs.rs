@@ -5,14 +5,14 @@
 
 use crate::Arguments;
 use crate::kernel::host::{CpuList, disable_aslr};
-use crate::world::{Outcome, SeedProcess};
+use crate::world::{SeedOutcome, SeedProcess};
 use anyhow::{Result, bail};
 use clap::Parser;
 use std::fs;
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 use tempfile::NamedTempFile;
-use tenfour_types::bugs::{Bug, COMPILED_IN};
+use tenfour_types::bugs::{ARE_COMPILED_IN, Bug};
 
 /// A bug, the simulator options that trigger it, and the violations that count as detecting it.
 /// Each violation is an invariant id or [`CORRUPTION_LOG`].
@@ -151,7 +151,7 @@ const SCENARIOS: [BugScenario; 22] = [
     ),
     // A bucket policy stops allowing reads of objects for which clients hold open handles.
     (
-        Bug::HandleOutlivesRight,
+        Bug::HandleOutlivesPermission,
         "--load-s 2 --bytes-max 10KiB --clients 1 --faults none",
         &["I12"],
     ),
@@ -188,11 +188,11 @@ pub struct BugsArguments {
 /// Searches for the planted bugs in parallel, with one worker per CPU. Returns whether all were
 /// detected.
 pub fn search_for_bugs(arguments: &BugsArguments) -> Result<bool> {
-    if !COMPILED_IN {
+    if !ARE_COMPILED_IN {
         bail!("this build has no planted bugs: rebuild with --features planted-bugs");
     }
     disable_aslr();
-    let cpus = CpuList::for_process();
+    let cpus = CpuList::from_affinity_mask();
     let is_selected = |scenario: &&BugScenario| {
         arguments
             .only
@@ -210,9 +210,9 @@ pub fn search_for_bugs(arguments: &BugsArguments) -> Result<bool> {
         let mut are_all_found = true;
         while let Some(scenario) = next_scenario() {
             let started_at = Instant::now();
-            let detection_line = find_failing_seed(scenario, arguments.seeds)?;
-            are_all_found &= detection_line.is_some();
-            let text = detection_line.unwrap_or_else(|| {
+            let detection_report = find_failing_seed(scenario, arguments.seeds)?;
+            are_all_found &= detection_report.is_some();
+            let text = detection_report.unwrap_or_else(|| {
                 format!(
                     "NOT FOUND with {} seeds; options: {}",
                     arguments.seeds, scenario.1
@@ -292,7 +292,7 @@ fn find_failing_seed(
 
 /// Runs one seed. With `fail_on_corruption_log`, a gateway's corruption message counts as a
 /// violation.
-fn run_seed(arguments: &Arguments, seed: u64, fail_on_corruption_log: bool) -> Result<Outcome> {
+fn run_seed(arguments: &Arguments, seed: u64, fail_on_corruption_log: bool) -> Result<SeedOutcome> {
     if !fail_on_corruption_log {
         return SeedProcess::start(arguments, seed, None)?.wait();
     }

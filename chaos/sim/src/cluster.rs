@@ -9,10 +9,10 @@ use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use tenfour_chaos::cluster::KEYS;
+use tenfour_chaos::cluster::ROOT_CREDENTIALS;
 use tenfour_chaos::load::expiry;
 use tenfour_daemon::config::{self, ClusterSection, CommonConfig, Credentials, write_private};
-use tenfour_daemon::connect::connect_within;
+use tenfour_daemon::connect::connect_with_retry;
 use tenfour_daemon::files::write_private_text;
 use tenfour_daemon::process::{self, ProcessArguments};
 use tenfour_metadata_client::Metadata;
@@ -45,14 +45,14 @@ pub struct ClusterSize {
     /// Whether there is a spare metadata replica to which metadata groups can move. The spare is
     /// the last machine, so that adding it does not renumber the other machines.
     pub has_spare_meta: bool,
-    pub nodes: usize,
-    pub gateways: usize,
+    pub node_count: usize,
+    pub gateway_count: usize,
 }
 
 /// The cluster's machines, numbered from 1: metadata replicas first, then nodes, then gateways.
 pub struct Cluster {
     size: ClusterSize,
-    direct_reads: bool,
+    has_direct_reads: bool,
     /// The `[cluster]` section of every configuration file.
     cluster_section: String,
     /// Machines that are stopped, or whose server has exited and is about to be restarted.
@@ -69,13 +69,13 @@ impl Cluster {
         std::fs::create_dir("/common")?;
         write_private_text(Path::new("/common/cluster.key"), &"5a".repeat(32))?;
         let credentials = Credentials {
-            access_key: KEYS.0.to_owned(),
-            secret_key: KEYS.1.to_owned(),
+            access_key: ROOT_CREDENTIALS.0.to_owned(),
+            secret_key: ROOT_CREDENTIALS.1.to_owned(),
         };
         write_private(Path::new("/common/credentials"), &credentials)?;
         write_private_text(Path::new("/common/master.key"), &"a5".repeat(32))?;
         let replica_addresses: Vec<String> = (1..=size.meta_replica_count)
-            .map(|machine| format!("\"{}\"", address(machine, PORT)))
+            .map(|machine| format!("\"{}\"", socket_address(machine, PORT)))
             .collect();
         let cluster_section = format!(
             "[cluster]\nid = \"{}\"\nkey_file = \"/common/cluster.key\"\nmetadata = \
@@ -87,7 +87,7 @@ impl Cluster {
         write_private_text(Path::new(CLUSTER_SECTION_FILE), &cluster_section)?;
         let cluster = Self {
             size,
-            direct_reads,
+            has_direct_reads: direct_reads,
             cluster_section,
             stopped_machines: RefCell::default(),
         };
@@ -95,13 +95,13 @@ impl Cluster {
             std::fs::create_dir(cluster.dir(machine))?;
             cluster.write_config(machine)?;
         }
-        (1..=size.meta_replica_count).for_each(|machine| cluster.boot(machine));
-        let metadata = connect_within(&Self::read_cluster_section()?, START_TIMEOUT).await?;
+        (1..=size.meta_replica_count).for_each(|machine| cluster.start_server(machine));
+        let metadata = connect_with_retry(&Self::read_cluster_section()?, START_TIMEOUT).await?;
         cluster
-            .machines_of(Role::Node)
-            .for_each(|machine| cluster.boot(machine));
+            .machines_with_role(Role::Node)
+            .for_each(|machine| cluster.start_server(machine));
         let deadline = Instant::now() + START_TIMEOUT;
-        while metadata.refresh_map().await?.nodes.len() < size.nodes {
+        while metadata.refresh_map().await?.nodes.len() < size.node_count {
             if Instant::now() > deadline {
                 bail!(
                     "timed out after {} s waiting for all nodes to register",
@@ -121,8 +121,8 @@ impl Cluster {
             cluster.add_spare_meta(&metadata).await?;
         }
         cluster
-            .machines_of(Role::Gateway)
-            .for_each(|machine| cluster.boot(machine));
+            .machines_with_role(Role::Gateway)
+            .for_each(|machine| cluster.start_server(machine));
         Ok((cluster, metadata))
     }
 
@@ -130,7 +130,7 @@ impl Cluster {
     /// move to the spare only when a test requests it.
     async fn add_spare_meta(&self, metadata: &Metadata) -> Result<()> {
         let (machine, deadline) = (*self.machines().end(), Instant::now() + START_TIMEOUT);
-        self.boot(machine);
+        self.start_server(machine);
         if let Err(rejection) = metadata
             .cluster_command(ClusterCommand::SpreadGroups { is_enabled: false })
             .await?
@@ -138,7 +138,10 @@ impl Cluster {
             bail!("failed to disable automatic rebalancing of metadata groups: {rejection}");
         }
         while let Err(error) = metadata
-            .add_non_voting_replica(self.id_in_role(machine) as u64, address(machine, PORT))
+            .add_non_voting_replica(
+                self.id_in_role(machine) as u64,
+                socket_address(machine, PORT),
+            )
             .await
         {
             if Instant::now() > deadline {
@@ -156,43 +159,43 @@ impl Cluster {
 
     pub fn machines(&self) -> std::ops::RangeInclusive<Machine> {
         1..=self.size.meta_replica_count
-            + self.size.nodes
-            + self.size.gateways
+            + self.size.node_count
+            + self.size.gateway_count
             + usize::from(self.size.has_spare_meta)
     }
 
     pub fn role(&self, machine: Machine) -> Role {
         match machine {
             machine if machine <= self.size.meta_replica_count => Role::Meta,
-            machine if machine <= self.size.meta_replica_count + self.size.nodes => Role::Node,
+            machine if machine <= self.size.meta_replica_count + self.size.node_count => Role::Node,
             machine if self.size.has_spare_meta && machine == *self.machines().end() => Role::Meta,
             _ => Role::Gateway,
         }
     }
 
-    pub fn machines_of(&self, role: Role) -> impl Iterator<Item = Machine> + use<'_> {
+    pub fn machines_with_role(&self, role: Role) -> impl Iterator<Item = Machine> + use<'_> {
         self.machines()
             .filter(move |machine| self.role(*machine) == role)
     }
 
     /// Returns the machine's 1-based index within its role, which is also its node or replica id.
     pub fn id_in_role(&self, machine: Machine) -> usize {
-        self.machines_of(self.role(machine))
+        self.machines_with_role(self.role(machine))
             .take_while(|other_machine| *other_machine <= machine)
             .count()
     }
 
     /// Returns the gateways' S3 endpoints.
     pub fn endpoints(&self) -> Vec<String> {
-        self.machines_of(Role::Gateway)
-            .map(|machine| format!("http://{}", address(machine, PORT)))
+        self.machines_with_role(Role::Gateway)
+            .map(|machine| format!("http://{}", socket_address(machine, PORT)))
             .collect()
     }
 
     /// Returns the gateways' endpoints for the native protocol.
     pub fn rdma_endpoints(&self) -> Vec<String> {
-        self.machines_of(Role::Gateway)
-            .map(|machine| format!("tcp:{}", address(machine, RDMA_PORT)))
+        self.machines_with_role(Role::Gateway)
+            .map(|machine| format!("tcp:{}", socket_address(machine, RDMA_PORT)))
             .collect()
     }
 
@@ -217,7 +220,7 @@ impl Cluster {
     }
 
     /// Marks a machine as deliberately stopped, so that it is not restarted until
-    /// [`Cluster::boot`].
+    /// [`Cluster::start_server`].
     pub fn mark_stopped(&self, machine: Machine) {
         self.stopped_machines.borrow_mut().insert(machine);
     }
@@ -231,8 +234,8 @@ impl Cluster {
     }
 
     /// Deletes each node's on-disk index, which the node can rebuild from its segment files.
-    pub fn delete_indexes(&self) -> Result<()> {
-        for machine in self.machines_of(Role::Node) {
+    pub fn delete_node_indexes(&self) -> Result<()> {
+        for machine in self.machines_with_role(Role::Node) {
             std::fs::remove_dir_all(Path::new(&self.dir(machine)).join("target/index"))?;
         }
         Ok(())
@@ -249,14 +252,14 @@ impl Cluster {
                 }
                 self.mark_stopped(machine);
                 sleep(RESTART_DELAY).await;
-                self.boot(machine);
+                self.start_server(machine);
             }
             sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Starts a machine's server.
-    pub fn boot(&self, machine: Machine) {
+    pub fn start_server(&self, machine: Machine) {
         self.stopped_machines.borrow_mut().remove(&machine);
         let (role, config_path) = (self.role(machine), self.config_file(machine));
         kernel::start_process(machine, move || {
@@ -284,12 +287,17 @@ impl Cluster {
     /// defaults.
     fn write_config(&self, machine: Machine) -> Result<()> {
         let id = self.id_in_role(machine);
-        let (listen_address, dir) = (address(machine, PORT), self.dir(machine));
+        let (listen_address, dir) = (socket_address(machine, PORT), self.dir(machine));
         let peers = self
-            .machines_of(Role::Meta)
+            .machines_with_role(Role::Meta)
             .filter(|peer| *peer <= self.size.meta_replica_count || *peer == machine);
-        let peer_lines =
-            peers.map(|peer| format!("{} = \"{}\"\n", self.id_in_role(peer), address(peer, PORT)));
+        let peer_lines = peers.map(|peer| {
+            format!(
+                "{} = \"{}\"\n",
+                self.id_in_role(peer),
+                socket_address(peer, PORT)
+            )
+        });
         let role_section = match self.role(machine) {
             Role::Meta => format!(
                 "id = {id}\nlisten = \"{listen_address}\"\nfolder = \"{dir}/data\"\nbootstrap = \
@@ -313,12 +321,12 @@ impl Cluster {
                  rdma_memory = \"32MiB\"\nrdma_token_memory = \"0B\"\n",
                 expiry::DAY.as_secs(),
                 id % 2 == 1,
-                address(machine, RDMA_PORT)
+                socket_address(machine, RDMA_PORT)
             ),
         };
-        let client_endpoint = format!("[\"tcp:{}\"]", address(machine, RDMA_PORT));
+        let client_endpoint = format!("[\"tcp:{}\"]", socket_address(machine, RDMA_PORT));
         let direct_read_options = match self.role(machine) {
-            Role::Node if self.direct_reads => {
+            Role::Node if self.has_direct_reads => {
                 format!("client_listen = {client_endpoint}\nclient_memory = \"16MiB\"\n")
             }
             _ => String::new(),
@@ -333,6 +341,6 @@ impl Cluster {
     }
 }
 
-fn address(machine: Machine, port: u16) -> SocketAddr {
-    SocketAddrV4::new(Ipv4Addr::from(kernel::address_of(machine)), port).into()
+fn socket_address(machine: Machine, port: u16) -> SocketAddr {
+    SocketAddrV4::new(Ipv4Addr::from(kernel::ip_of(machine)), port).into()
 }

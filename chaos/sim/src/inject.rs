@@ -3,7 +3,7 @@
 use crate::cluster::{Cluster, Role};
 use crate::kernel::faults::{self, DiskFault};
 use crate::kernel::{self, Machine};
-use crate::plan::{Fault, Kind};
+use crate::plan::{Fault, SimFaultKind};
 use crate::replicas;
 use anyhow::{Context, Result};
 use rand::SeedableRng;
@@ -48,15 +48,16 @@ pub async fn inject_faults(
 async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> Result<()> {
     let machine = fault.machine;
     match fault.kind {
-        Kind::Kill => {
+        SimFaultKind::Kill => {
             cluster.mark_stopped(machine);
             faults::kill(machine);
             sleep(fault.duration).await;
-            cluster.boot(machine);
+            cluster.start_server(machine);
         }
-        Kind::PowerCut | Kind::Blackout => {
-            let is_affected =
-                |other_machine: &Machine| *other_machine == machine || fault.kind == Kind::Blackout;
+        SimFaultKind::PowerCut | SimFaultKind::Blackout => {
+            let is_affected = |other_machine: &Machine| {
+                *other_machine == machine || fault.kind == SimFaultKind::Blackout
+            };
             let affected_machines: Vec<Machine> = cluster.machines().filter(is_affected).collect();
             for machine in &affected_machines {
                 cluster.mark_stopped(*machine);
@@ -66,23 +67,23 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
             sleep(fault.duration).await;
             for machine in affected_machines {
                 set_reachable(&cluster, machine, 0, true);
-                cluster.boot(machine);
+                cluster.start_server(machine);
             }
         }
-        Kind::Pause => {
+        SimFaultKind::Pause => {
             faults::freeze(machine, true);
             sleep(fault.duration).await;
             faults::freeze(machine, false);
         }
-        Kind::Partition => {
+        SimFaultKind::Partition => {
             set_reachable(&cluster, machine, fault.parameter, false);
             sleep(fault.duration).await;
             set_reachable(&cluster, machine, fault.parameter, true);
         }
-        Kind::NoMetadata => {
+        SimFaultKind::NoMetadata => {
             let set_links_cut = |is_cut| {
                 for replica in cluster
-                    .machines_of(Role::Meta)
+                    .machines_with_role(Role::Meta)
                     .filter(|replica| *replica != machine)
                 {
                     faults::set_link_cut(machine, replica, is_cut);
@@ -93,7 +94,7 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
             sleep(fault.duration).await;
             set_links_cut(false);
         }
-        Kind::Drain => {
+        SimFaultKind::Drain => {
             let node_id = NodeId(cluster.id_in_role(machine) as u32);
             run_admin_command(&metadata, ClusterCommand::DrainNode { node: node_id }).await;
             sleep(fault.duration).await;
@@ -105,26 +106,26 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
             )
             .await;
         }
-        Kind::Split => split_group(&metadata, fault.parameter).await,
-        Kind::Move => replicas::move_group(&cluster, &metadata, fault.parameter).await?,
-        Kind::Rollback => replicas::roll_back(&cluster, machine, fault.duration).await?,
-        Kind::RaftPanic => replicas::panic_raft_cores(&cluster, machine).await?,
-        Kind::Throttle => {
-            faults::throttle(machine, 16_000 << (fault.parameter % 6));
+        SimFaultKind::Split => split_group(&metadata, fault.parameter).await,
+        SimFaultKind::Move => replicas::move_group(&cluster, &metadata, fault.parameter).await?,
+        SimFaultKind::Rollback => replicas::roll_back(&cluster, machine, fault.duration).await?,
+        SimFaultKind::RaftPanic => replicas::panic_raft_cores(&cluster, machine).await?,
+        SimFaultKind::Throttle => {
+            faults::limit_bandwidth(machine, 16_000 << (fault.parameter % 6));
             sleep(fault.duration).await;
-            faults::throttle(machine, 0);
+            faults::limit_bandwidth(machine, 0);
         }
-        Kind::Slow => {
+        SimFaultKind::Slow => {
             faults::set_extra_latency(machine, 1_000_000 + fault.parameter % 100_000_000);
             sleep(fault.duration).await;
             faults::set_extra_latency(machine, 0);
         }
-        Kind::Late => {
+        SimFaultKind::Late => {
             faults::set_tcp_segments_delayed(machine, true);
             sleep(fault.duration).await;
             faults::set_tcp_segments_delayed(machine, false);
         }
-        Kind::Reset => {
+        SimFaultKind::Reset => {
             let (deadline, reset_interval) = (
                 Instant::now() + fault.duration,
                 Duration::from_millis(3 + fault.parameter % 60),
@@ -134,8 +135,8 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
                 sleep(reset_interval).await;
             }
         }
-        Kind::FullDisk | Kind::FailingDisk => {
-            let disk_fault = if fault.kind == Kind::FullDisk {
+        SimFaultKind::FullDisk | SimFaultKind::FailingDisk => {
+            let disk_fault = if fault.kind == SimFaultKind::FullDisk {
                 DiskFault::Full
             } else {
                 DiskFault::Failing
@@ -144,13 +145,13 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
             sleep(fault.duration).await;
             faults::set_disk_fault(machine, None);
         }
-        Kind::FlipBits | Kind::LostWrite | Kind::StrayWrite => {
+        SimFaultKind::FlipBits | SimFaultKind::LostWrite | SimFaultKind::StrayWrite => {
             let description = corrupt_disk(&cluster, &fault)
                 .await
                 .unwrap_or_else(|error| format!("{error:#}"));
             kernel::trace_message(&format!("machine {machine}: {description}"));
         }
-        Kind::Clock => {
+        SimFaultKind::Clock => {
             let hour_ns = Duration::from_secs(3600).as_nanos() as i64;
             let skew_ns = (fault.parameter as i64) % hour_ns;
             // The clock runs at between half and twice the normal speed (1024).
@@ -167,12 +168,12 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
 async fn corrupt_disk(cluster: &Cluster, fault: &Fault) -> Result<String> {
     let disk_dir = Path::new(&cluster.dir(fault.machine)).join("target");
     let mut random = StdRng::seed_from_u64(fault.parameter);
-    if fault.kind == Kind::FlipBits {
+    if fault.kind == SimFaultKind::FlipBits {
         return flip_bits(&disk_dir, &mut random);
     }
     let snapshot = DiskSnapshot::take(&disk_dir)?;
     sleep(fault.duration).await;
-    snapshot.lose_writes(fault.kind == Kind::StrayWrite, &mut random)
+    snapshot.lose_writes(fault.kind == SimFaultKind::StrayWrite, &mut random)
 }
 
 /// Sends a cluster command as an operator would, and retries until the metadata service responds. A

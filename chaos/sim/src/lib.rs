@@ -22,7 +22,7 @@ mod world;
 use anyhow::{Result, bail};
 use clap::Parser;
 use kernel::host::CpuList;
-use plan::{FaultSpec, Kind};
+use plan::{FaultSpec, SimFaultKind};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -31,8 +31,8 @@ use std::time::Instant;
 use tenfour_report::units::ByteSize;
 use tenfour_sim_kernel as kernel;
 use tenfour_types::TimeScale;
-use tenfour_types::bugs::{Bug, COMPILED_IN};
-use world::{Outcome, SeedProcess};
+use tenfour_types::bugs::{ARE_COMPILED_IN, Bug};
+use world::{SeedOutcome, SeedProcess};
 
 /// Deterministic simulation of a whole cluster in one process: the real servers on simulated
 /// machines, disks, clocks and networks.
@@ -104,8 +104,8 @@ enum SimCommand {
 impl Arguments {
     fn fault_spec(&self) -> FaultSpec {
         let default_spec = || FaultSpec {
-            kinds: Kind::defaults(),
-            fixed_faults: Vec::new(),
+            random_kinds: SimFaultKind::defaults(),
+            explicit_faults: Vec::new(),
         };
         self.faults
             .clone()
@@ -144,7 +144,7 @@ fn run_seeds(arguments: &Arguments) -> Result<bool> {
             arguments.load_s
         );
     }
-    if arguments.fault_spec().includes(Kind::RaftPanic) && !COMPILED_IN {
+    if arguments.fault_spec().includes(SimFaultKind::RaftPanic) && !ARE_COMPILED_IN {
         bail!("the fault kind raft-panic requires a build with --features planted-bugs");
     }
     let first_seed = arguments
@@ -157,17 +157,17 @@ fn run_seeds(arguments: &Arguments) -> Result<bool> {
              may differ"
         );
     }
-    let (started_at, cpus) = (Instant::now(), CpuList::for_process());
+    let (started_at, cpus) = (Instant::now(), CpuList::from_affinity_mask());
     let spawn_seed = |seed, cpu_index, trace_path| {
         cpus.pin(cpu_index);
         SeedProcess::start(arguments, seed, trace_path)
     };
     // Check determinism first, by running the first seed twice.
-    let duplicate_runs = [
+    let first_seed_runs = [
         spawn_seed(first_seed, 0, arguments.trace.as_deref())?,
         spawn_seed(first_seed, 1, None)?,
     ];
-    let [first_run, second_run] = duplicate_runs.map(SeedProcess::wait);
+    let [first_run, second_run] = first_seed_runs.map(SeedProcess::wait);
     let (first_run, second_run) = (first_run?, second_run?);
     if first_run.digest != second_run.digest {
         bail!(
@@ -179,7 +179,7 @@ fn run_seeds(arguments: &Arguments) -> Result<bool> {
     }
     println!("two runs of the first seed match: {}", first_run.digest);
     let (mut failed_count, mut incomplete_count) = (0, 0);
-    let mut report_outcome = |outcome: Result<Outcome>| match outcome {
+    let mut report_outcome = |outcome: Result<SeedOutcome>| match outcome {
         Ok(outcome) => {
             println!("{}", outcome.text);
             failed_count += usize::from(!outcome.passed);

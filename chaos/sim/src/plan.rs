@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
-use tenfour_chaos::schedule::is_small;
+use tenfour_chaos::schedule::is_small_cluster;
 
 /// Equal to the number of parity shards: up to 4 of a stripe's 14 shards may be unavailable.
 pub const FAULTY_NODES_MAX: usize = 4;
@@ -30,7 +30,7 @@ const EXPLICIT_FAULT_PARAMETER: u64 = 48_999_999;
 
 /// A kind of fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
-pub enum Kind {
+pub enum SimFaultKind {
     /// Kill the server with SIGKILL and restart it.
     Kill,
     /// Cut the machine's power: unflushed data is lost completely, partly or not at all.
@@ -82,7 +82,7 @@ pub enum Kind {
     RaftPanic,
 }
 
-impl Kind {
+impl SimFaultKind {
     /// Returns the kinds that are injected by default.
     pub fn defaults() -> Vec<Self> {
         Self::value_variants()
@@ -132,7 +132,7 @@ pub struct Fault {
     /// How long the fault lasts. For a kill, this is the downtime.
     pub duration: Duration,
     pub machine: Machine,
-    pub kind: Kind,
+    pub kind: SimFaultKind,
     /// A random value from which the fault's details are derived, such as a partition's direction
     /// or a delay.
     pub parameter: u64,
@@ -156,16 +156,17 @@ impl fmt::Display for Fault {
 #[derive(Clone, Default, Debug)]
 pub struct FaultSpec {
     /// Kinds from which random faults are drawn.
-    pub kinds: Vec<Kind>,
+    pub random_kinds: Vec<SimFaultKind>,
     /// Faults given explicitly on the command line. They are injected with every seed, even if they
     /// exceed the fault budget.
-    pub fixed_faults: Vec<Fault>,
+    pub explicit_faults: Vec<Fault>,
 }
 
 impl FaultSpec {
     /// Returns whether a fault of this kind can occur.
-    pub fn includes(&self, kind: Kind) -> bool {
-        self.kinds.contains(&kind) || self.fixed_faults.iter().any(|fault| fault.kind == kind)
+    pub fn includes(&self, kind: SimFaultKind) -> bool {
+        self.random_kinds.contains(&kind)
+            || self.explicit_faults.iter().any(|fault| fault.kind == kind)
     }
 }
 
@@ -179,10 +180,10 @@ impl FromStr for FaultSpec {
             .filter(|fault_text| *fault_text != "none")
         {
             match fault_text.split_once('@') {
-                None => spec.kinds.push(parse_kind(fault_text)?),
+                None => spec.random_kinds.push(parse_kind(fault_text)?),
                 Some((kind, schedule)) => {
                     let fault = parse_fault(parse_kind(kind)?, schedule);
-                    spec.fixed_faults.push(fault.ok_or_else(|| {
+                    spec.explicit_faults.push(fault.ok_or_else(|| {
                         format!(
                             "invalid fault {fault_text:?}: expected KIND@MACHINE:START+DURATION with times in \
                              milliseconds, such as kill@18:500+200"
@@ -195,9 +196,9 @@ impl FromStr for FaultSpec {
     }
 }
 
-fn parse_kind(name: &str) -> Result<Kind, String> {
-    Kind::from_str(name, false).map_err(|_| {
-        let known_kinds = Kind::value_variants()
+fn parse_kind(name: &str) -> Result<SimFaultKind, String> {
+    SimFaultKind::from_str(name, false).map_err(|_| {
+        let known_kinds = SimFaultKind::value_variants()
             .iter()
             .filter_map(ValueEnum::to_possible_value);
         let known_kinds: Vec<String> = known_kinds.map(|kind| kind.get_name().to_owned()).collect();
@@ -208,7 +209,7 @@ fn parse_kind(name: &str) -> Result<Kind, String> {
     })
 }
 
-fn parse_fault(kind: Kind, schedule: &str) -> Option<Fault> {
+fn parse_fault(kind: SimFaultKind, schedule: &str) -> Option<Fault> {
     let (machine, times) = schedule.split_once(':')?;
     let (start_offset, duration) = times.split_once('+')?;
     let parse_millis = |text: &str| text.parse().ok().map(Duration::from_millis);
@@ -229,9 +230,9 @@ pub fn plan_faults(
     spec: &FaultSpec,
     cluster: &Cluster,
 ) -> Vec<Fault> {
-    let mut faults = random_faults(seed, load_duration, &spec.kinds, cluster);
+    let mut faults = random_faults(seed, load_duration, &spec.random_kinds, cluster);
     faults.extend(
-        spec.fixed_faults
+        spec.explicit_faults
             .iter()
             .filter(|fault| cluster.machines().contains(&fault.machine)),
     );
@@ -242,7 +243,7 @@ pub fn plan_faults(
 fn random_faults(
     seed: u64,
     load_duration: Duration,
-    kinds: &[Kind],
+    kinds: &[SimFaultKind],
     cluster: &Cluster,
 ) -> Vec<Fault> {
     let mut random = Random::new(seed ^ 0x666c_7475);
@@ -299,22 +300,22 @@ const RECOVERY_TIME: Duration = Duration::from_millis(700);
 
 fn is_within_budget(
     faults: &[Fault],
-    candidate: &Fault,
+    new_fault: &Fault,
     role: Role,
     machines_in_role: usize,
     cluster: &Cluster,
 ) -> bool {
     // Moving a metadata group does not reduce availability, so it is always allowed. Moves are
     // meant to overlap with other faults.
-    if candidate.kind == Kind::Move {
+    if new_fault.kind == SimFaultKind::Move {
         return true;
     }
-    let overlaps_candidate = |fault: &&Fault| {
-        fault.kind != Kind::Move
+    let overlaps_new_fault = |fault: &&Fault| {
+        fault.kind != SimFaultKind::Move
             && fault.start_offset + fault.duration + fault.kind.recovery_time()
-                > candidate.start_offset
+                > new_fault.start_offset
     };
-    let mut overlapping_faults = faults.iter().filter(overlaps_candidate);
+    let mut overlapping_faults = faults.iter().filter(overlaps_new_fault);
     let affected_machines: Vec<Machine> = overlapping_faults
         .clone()
         .filter(|fault| cluster.role(fault.machine) == role)
@@ -322,30 +323,31 @@ fn is_within_budget(
         .collect();
     let data_loss_nodes: BTreeSet<Machine> = faults
         .iter()
-        .chain([candidate])
+        .chain([new_fault])
         .filter(|fault| fault.kind.loses_data())
         .map(|fault| fault.machine)
         .collect();
     // A blackout never overlaps another fault.
-    if overlapping_faults
-        .any(|fault| fault.kind == Kind::Blackout || candidate.kind == Kind::Blackout)
-    {
+    if overlapping_faults.any(|fault| {
+        fault.kind == SimFaultKind::Blackout || new_fault.kind == SimFaultKind::Blackout
+    }) {
         return false;
     }
-    let is_small = is_small(cluster.machines_of(Role::Node).count());
+    let is_small = is_small_cluster(cluster.machines_with_role(Role::Node).count());
     // A fault can displace shards, so that they are written to substitute nodes. In a small
     // cluster, one node may then hold more shards of a stripe than the stripe can lose. So allow no
     // data loss after such a fault.
-    let may_displace_shards =
-        |fault: &Fault| cluster.role(fault.machine) != Role::Meta || fault.kind == Kind::Blackout;
-    if is_small && candidate.kind.loses_data() && faults.iter().any(may_displace_shards) {
+    let may_displace_shards = |fault: &Fault| {
+        cluster.role(fault.machine) != Role::Meta || fault.kind == SimFaultKind::Blackout
+    };
+    if is_small && new_fault.kind.loses_data() && faults.iter().any(may_displace_shards) {
         return false;
     }
     // For the same reason, allow no fault that displaces shards while a node is losing data.
     let is_losing_data = faults
         .iter()
-        .any(|fault| fault.kind.loses_data() && overlaps_candidate(&fault));
-    if is_small && is_losing_data && may_displace_shards(candidate) {
+        .any(|fault| fault.kind.loses_data() && overlaps_new_fault(&fault));
+    if is_small && is_losing_data && may_displace_shards(new_fault) {
         return false;
     }
     let max_faulty_machines = match role {
@@ -357,7 +359,7 @@ fn is_within_budget(
         Role::Meta => (cluster.voter_count() - 1) / 2,
         Role::Gateway => machines_in_role - 1,
     };
-    !affected_machines.contains(&candidate.machine)
+    !affected_machines.contains(&new_fault.machine)
         && affected_machines.len() < max_faulty_machines.max(1)
         && data_loss_nodes.len() <= DATA_LOSS_NODES_MAX
 }

@@ -38,7 +38,7 @@ pub async fn roll_back(cluster: &Cluster, machine: Machine, snapshot_age: Durati
     fs::remove_dir_all(&data_dir)?;
     fs::rename(&snapshot_dir, &data_dir)?;
     File::open(cluster.dir(machine))?.sync_all()?;
-    cluster.boot(machine);
+    cluster.start_server(machine);
     Ok(())
 }
 
@@ -90,7 +90,7 @@ pub async fn move_group(cluster: &Cluster, metadata: &Metadata, random_value: u6
             }
             if !was_move_requested && let Some(location) = locations.groups.get(&group) {
                 let replica_ids = cluster
-                    .machines_of(Role::Meta)
+                    .machines_with_role(Role::Meta)
                     .map(|machine| cluster.id_in_role(machine) as u64);
                 let (voters, other_replicas): (Vec<u64>, Vec<u64>) =
                     replica_ids.partition(|id| location.replicas.contains(id));

@@ -4,7 +4,7 @@
 use crate::cluster::{Cluster, ClusterSize};
 use crate::inject::inject_faults;
 use crate::kernel;
-use crate::plan::{Fault, FaultSpec, Kind, plan_faults};
+use crate::plan::{Fault, FaultSpec, SimFaultKind, plan_faults};
 use anyhow::{Context, Result};
 use std::cell::RefCell;
 use std::path::Path;
@@ -42,11 +42,11 @@ pub struct RunOptions {
     pub load_duration: Duration,
     pub size: ClusterSize,
     pub clients_per_gateway: usize,
-    pub bytes_max: u64,
+    pub max_object_bytes: u64,
     /// Whether clients also use a versioned bucket.
     pub use_versioned_bucket: bool,
     pub direct_reads: bool,
-    pub faults: FaultSpec,
+    pub fault_spec: FaultSpec,
     /// Factor applied to the servers' timeouts and delays.
     pub time_scale: TimeScale,
 }
@@ -83,14 +83,14 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     let (cluster, metadata) =
         Cluster::start(options.size, options.time_scale, options.direct_reads).await?;
     let cluster = Rc::new(cluster);
-    let exits = Rc::new(RefCell::new(Vec::new()));
-    let (supervised_cluster, supervisor_exits) = (Rc::clone(&cluster), Rc::clone(&exits));
+    let server_exits = Rc::new(RefCell::new(Vec::new()));
+    let (supervised_cluster, supervisor_exits) = (Rc::clone(&cluster), Rc::clone(&server_exits));
     tokio::task::spawn_local(async move { supervised_cluster.supervise(&supervisor_exits).await });
     let endpoints = open_endpoints(&cluster, options.use_versioned_bucket).await?;
     let mut batch_endpoints = endpoints.clone();
     if options.use_versioned_bucket {
         for (endpoint, address) in batch_endpoints.iter_mut().zip(cluster.rdma_endpoints()) {
-            let (name, versions) = (endpoint.name.clone(), endpoint.versions.clone());
+            let (name, versions) = (endpoint.name.clone(), endpoint.version_registry.clone());
             *endpoint = Endpoint::open(name, &address, versions).await?;
         }
     }
@@ -111,11 +111,12 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     for (client_id, (endpoint, batch_endpoint)) in (0..).zip(client_endpoints) {
         let worker = Worker::new(client_id, endpoint.clone(), journal.clone(), seed)
             .with_batch_endpoint(batch_endpoint.clone())
-            .with_max_object_bytes(options.bytes_max);
+            .with_max_object_bytes(options.max_object_bytes);
         workers.spawn_local(worker.run(load_start + options.load_duration));
     }
     let load_end = load_start + options.load_duration;
-    let direct_reads = direct_reader.map(|reader| tokio::task::spawn_local(reader.run(load_end)));
+    let direct_read_task =
+        direct_reader.map(|reader| tokio::task::spawn_local(reader.run(load_end)));
     // Test lifecycle expiry only if the load lasts long enough for objects to expire.
     let is_expiry_enabled =
         options.use_versioned_bucket && options.load_duration >= 2 * expiry::DAY;
@@ -164,7 +165,7 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
         load_end,
     );
     let election_task = tokio::task::spawn_local(election_monitor_future);
-    let faults = plan_faults(seed, options.load_duration, &options.faults, &cluster);
+    let faults = plan_faults(seed, options.load_duration, &options.fault_spec, &cluster);
     let injection_errors = inject_faults(&cluster, &metadata, &faults, load_start).await;
     workers.join_all().await;
     // Wait for permission changes in flight. Otherwise, gateways could already enforce a change
@@ -174,7 +175,7 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     kernel::trace_message("all faults have ended; reading everything back");
     // An object's age depends on the clock of the gateway that stored it, so expiry times can be
     // predicted only if no clock was skewed.
-    let are_clocks_correct = faults.iter().all(|fault| fault.kind != Kind::Clock);
+    let are_clocks_correct = faults.iter().all(|fault| fault.kind != SimFaultKind::Clock);
     let check_history = || {
         let mut history = journal.records();
         history.extend(expiry::possible_expirations(&history, are_clocks_correct));
@@ -188,8 +189,8 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     for report in handle_reports {
         violations.extend(report.into_violations(!faults.is_empty()));
     }
-    if let Some(direct_reads) = direct_reads {
-        violations.extend(direct_reads.await?.violations);
+    if let Some(direct_read_task) = direct_read_task {
+        violations.extend(direct_read_task.await?.violations);
     }
     violations.extend(
         injection_errors
@@ -210,7 +211,7 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
                 .await
                 .1
         };
-        let final_check_result = verify_quiescent(
+        let final_check_result = verify_after_convergence(
             &cluster,
             options.size.meta_replica_count,
             may_have_lost_data,
@@ -223,16 +224,22 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     }
     let history = journal.records();
     let mut panics = std::mem::take(&mut *PANICS.lock().unwrap_or_else(PoisonError::into_inner));
-    let mut exits = std::mem::take(&mut *exits.borrow_mut());
+    let mut server_exits = std::mem::take(&mut *server_exits.borrow_mut());
     // An injected Raft panic is expected, and so is the single replica exit that it causes. Report
     // neither.
     panics.retain(|text| !text.ends_with(RAFT_PANIC_FILE));
-    for fault in faults.iter().filter(|fault| fault.kind == Kind::RaftPanic) {
-        if let Some(index) = exits.iter().position(|exit| *exit == (fault.machine, 1)) {
-            exits.remove(index);
+    for fault in faults
+        .iter()
+        .filter(|fault| fault.kind == SimFaultKind::RaftPanic)
+    {
+        if let Some(index) = server_exits
+            .iter()
+            .position(|exit| *exit == (fault.machine, 1))
+        {
+            server_exits.remove(index);
         }
     }
-    let exit_messages = exits.into_iter().map(|(machine, status)| {
+    let exit_messages = server_exits.into_iter().map(|(machine, status)| {
         format!(
             "{:?} {machine} ended with status {status}",
             cluster.role(machine)
@@ -258,32 +265,34 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
 /// still on disk but not in the node's index, so they are never garbage-collected. In that case
 /// this function deletes the nodes' indexes and restarts the cluster. The rebuilt indexes include
 /// those shards, which are then collected, and the checks are repeated once.
-async fn verify_quiescent(
+async fn verify_after_convergence(
     cluster: &Cluster,
     meta_replica_count: usize,
     may_have_lost_data: bool,
     read_back: impl AsyncFn() -> Vec<Violation>,
 ) -> Result<Vec<Violation>> {
     let gateway = start_internal_gateway(&Cluster::read_cluster_section()?, "tcp".parse()?).await?;
-    let mut shards_may_reappear = may_have_lost_data;
+    let mut may_retry_with_rebuilt_indexes = may_have_lost_data;
     loop {
         let convergence = converge(&gateway, meta_replica_count, REPAIR_TIMEOUT, true).await;
         let mut violations = convergence.violations();
         violations.extend(read_back().await);
         kernel::trace_message("the cluster is quiescent; checking its disks");
         cluster.shutdown();
-        let Ok(stripe_table) = convergence.table else {
+        let Ok(stripe_table) = convergence.stripe_table else {
             return Ok(violations);
         };
         let (report, disk_violations) = disks::check(Path::new("/"), &stripe_table, true);
         violations.extend(disk_violations);
-        if !shards_may_reappear || !is_only_garbage(&violations) {
+        if !may_retry_with_rebuilt_indexes || !is_only_garbage(&violations) {
             return Ok(violations);
         }
         kernel::trace_message(&format!("{report}: rebuilding the nodes' indexes"));
-        shards_may_reappear = false;
-        cluster.delete_indexes()?;
-        cluster.machines().for_each(|machine| cluster.boot(machine));
+        may_retry_with_rebuilt_indexes = false;
+        cluster.delete_node_indexes()?;
+        cluster
+            .machines()
+            .for_each(|machine| cluster.start_server(machine));
     }
 }
 
@@ -299,7 +308,7 @@ fn is_only_garbage(violations: &[Violation]) -> bool {
 /// Waits until every gateway serves requests, creates the buckets, and returns a client endpoint
 /// for each gateway.
 async fn open_endpoints(cluster: &Cluster, use_versioned_bucket: bool) -> Result<Vec<Endpoint>> {
-    let (access_key, secret_key) = tenfour_chaos::cluster::KEYS;
+    let (access_key, secret_key) = tenfour_chaos::cluster::ROOT_CREDENTIALS;
     let (version_registry, mut endpoints) = (VersionRegistry::default(), Vec::new());
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
     for (gateway_number, address) in (1..).zip(cluster.endpoints()) {

@@ -4,7 +4,7 @@
 use crate::Arguments;
 use crate::cluster::ClusterSize;
 use crate::kernel;
-use crate::plan::Kind;
+use crate::plan::SimFaultKind;
 use crate::run::{RunOptions, RunResult, run_seed};
 use anyhow::{Context, Result, bail};
 use std::collections::BTreeMap;
@@ -32,7 +32,7 @@ pub struct SeedProcess {
 }
 
 /// The result of running one seed.
-pub struct Outcome {
+pub struct SeedOutcome {
     /// Human-readable report: one line, plus details of any violations.
     pub text: String,
     /// The number of simulated system calls and their hash, as printed by the child. Two runs of
@@ -99,7 +99,7 @@ impl SeedProcess {
         Ok(Self { seed, child })
     }
 
-    pub fn wait(self) -> Result<Outcome> {
+    pub fn wait(self) -> Result<SeedOutcome> {
         let output = self.child.wait_with_output()?;
         let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
         let digest = stdout
@@ -120,7 +120,7 @@ impl SeedProcess {
             .filter(|line| !line.starts_with(DIGEST_PREFIX))
             .collect::<Vec<_>>()
             .join("\n");
-        Ok(Outcome {
+        Ok(SeedOutcome {
             text,
             digest: digest.to_owned(),
             passed: exit_code == 0,
@@ -135,18 +135,18 @@ pub fn run_in_process(arguments: &Arguments) -> Result<bool> {
         load_duration: Duration::from_secs_f64(arguments.load_s),
         size: ClusterSize {
             meta_replica_count: arguments.metas.into(),
-            has_spare_meta: arguments.fault_spec().includes(Kind::Move),
-            nodes: arguments.nodes.into(),
-            gateways: arguments.gateways.into(),
+            has_spare_meta: arguments.fault_spec().includes(SimFaultKind::Move),
+            node_count: arguments.nodes.into(),
+            gateway_count: arguments.gateways.into(),
         },
         clients_per_gateway: arguments.clients.into(),
-        bytes_max: arguments.bytes_max.0,
+        max_object_bytes: arguments.bytes_max.0,
         use_versioned_bucket: !arguments.plain,
         direct_reads: arguments.direct_reads,
-        faults: arguments.fault_spec(),
+        fault_spec: arguments.fault_spec(),
         time_scale: arguments.timeout_scale,
     };
-    kernel::host::set_limits(
+    kernel::host::limit_cpu_time_and_malloc_arenas(
         CPU_TIME_BASE_AND_LOAD_FACTOR.0 + options.load_duration * CPU_TIME_BASE_AND_LOAD_FACTOR.1,
     );
     tenfour_daemon::log::init("info")?;

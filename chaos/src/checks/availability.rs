@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep};
 pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Each request of the final read and write passes is retried for at least this long, even if the
 /// deadline of the whole pass has expired.
-const REQUEST_RETRY_TIMEOUT: Duration = Duration::from_secs(10);
+const REQUEST_RETRY_TIME_MIN: Duration = Duration::from_secs(10);
 /// Time after a fault during which the affected process may still fail requests. This time allows
 /// for the supervisor's backoff: if a process exits twice, its restart is delayed by several
 /// seconds.
@@ -32,10 +32,10 @@ const RESTART_GRACE_US: u64 = 25_000_000;
 const DOUBLE_RESTART_GRACE_US: u64 = 60_000_000;
 /// Time after a fault that exceeds the fault budget, during which any gateway may still fail
 /// requests.
-const FULL_RESTART_GRACE_US: u64 = 40_000_000;
+const OUTAGE_GRACE_US: u64 = 40_000_000;
 /// Clients with this id or higher are exempt from the availability check: they either connect
 /// through the fault-injecting proxy or are not part of the load.
-pub const FIRST_PROXIED_CLIENT: u16 = 900;
+pub const FIRST_EXEMPT_CLIENT_ID: u16 = 900;
 /// First client ids of the final read pass and the final write pass.
 const FIRST_READER_ID: u16 = 1000;
 const FIRST_WRITER_ID: u16 = 1500;
@@ -46,7 +46,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// gives their number and describes the first.
 pub fn check(history: &[Record], faults: &[InjectedFault]) -> Option<Violation> {
     let is_failure = |record: &&Record| {
-        record.client < FIRST_PROXIED_CLIENT
+        record.client < FIRST_EXEMPT_CLIENT_ID
             && !matches!(record.action, Action::Expire(_))
             && matches!(record.outcome, Outcome::Failed(_) | Outcome::Unknown(_))
     };
@@ -97,7 +97,7 @@ fn overlaps_fault_or_recovery<'a>(
     faults.filter(|fault| fault.was_injected).any(|fault| {
         let grace_us = match fault.kind {
             FaultKind::StopGateway => DOUBLE_RESTART_GRACE_US,
-            kind if kind.causes_outage() => FULL_RESTART_GRACE_US,
+            kind if kind.causes_outage() => OUTAGE_GRACE_US,
             _ => RESTART_GRACE_US,
         };
         fault.at <= record.end_us && record.start_us <= fault.until + grace_us
@@ -130,7 +130,7 @@ pub async fn read_all(
             );
         }
         while let Some((key, action)) = pending_reads.pop_front() {
-            let deadline = pass_deadline.max(Instant::now() + REQUEST_RETRY_TIMEOUT);
+            let deadline = pass_deadline.max(Instant::now() + REQUEST_RETRY_TIME_MIN);
             match retry_until_deadline(&mut reader, &key, |_| action.clone(), deadline).await {
                 Ok(outcome) => {
                     verified_count += 1;
@@ -174,7 +174,7 @@ pub async fn write_all(endpoints: &[Endpoint], journal: &Journal, seed: u64) -> 
                 &mut writer,
                 key,
                 make_put,
-                pass_deadline.max(Instant::now() + REQUEST_RETRY_TIMEOUT),
+                pass_deadline.max(Instant::now() + REQUEST_RETRY_TIME_MIN),
             )
             .await
             .err(),

@@ -10,9 +10,9 @@ use crate::cluster::{Cluster, META_REPLICA_COUNT};
 use anyhow::{Result, bail};
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tenfour_daemon::connect::cluster_section_of;
+use tenfour_daemon::connect::read_local_cluster_section;
 use tenfour_daemon::internal_gateway::start_internal_gateway;
-use tenfour_daemon::verify::verify_widths;
+use tenfour_daemon::verify::verify_stripes;
 use tenfour_gateway::Gateway;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::index::PendingRelease;
@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep};
 /// A node's garbage collection pass count must grow by this much to prove that a complete new pass
 /// has run. The first increment may come from a pass that had finished but was not reported yet.
 /// The second may come from a pass that was already in progress.
-const GC_PASSES_PER_FULL_SCAN: u64 = 3;
+const GC_COUNT_INCREASE_FOR_NEW_PASS: u64 = 3;
 /// Time after the last fault within which every stripe must have all 14 shards again.
 pub const REPAIR_TIMEOUT: Duration = Duration::from_secs(90);
 /// Time after the last write within which garbage must be collected.
@@ -54,7 +54,7 @@ impl StripeTable {
 /// The result of waiting for a cluster to converge.
 pub struct Convergence {
     /// The final stripe table, or the error that prevented reading it.
-    pub table: Result<StripeTable>,
+    pub stripe_table: Result<StripeTable>,
     /// The time until every stripe was intact. On timeout, an error that describes the remaining
     /// damage.
     pub repair_result: Result<Duration>,
@@ -74,7 +74,7 @@ impl Convergence {
         let gc_violation = gc_error.map(|error| {
             Violation::new("I6", format!("garbage has not been collected: {error:#}"))
         });
-        let table_error = self.table.as_ref().err();
+        let table_error = self.stripe_table.as_ref().err();
         let table_violation = table_error.map(|error| {
             Violation::new("I7", format!("failed to read the stripe table: {error:#}"))
         });
@@ -142,7 +142,7 @@ fn describe_lagging_node(
         let initial_count = initial_pass_counts.entry(*node_id).or_insert(*pass_count);
         // A restarted node counts from zero again.
         *initial_count = *pass_count.min(initial_count);
-        (*pass_count < *initial_count + GC_PASSES_PER_FULL_SCAN).then(|| {
+        (*pass_count < *initial_count + GC_COUNT_INCREASE_FOR_NEW_PASS).then(|| {
             format!("node {node_id} has not finished a garbage collection pass over its shards")
         })
     };
@@ -195,7 +195,8 @@ pub async fn wait_for_convergence(
     timeout: Duration,
     wait_for_gc: bool,
 ) -> Result<Convergence> {
-    let gateway = start_internal_gateway(&cluster_section_of(&cluster.dir)?, Fabric::Auto).await?;
+    let gateway =
+        start_internal_gateway(&read_local_cluster_section(&cluster.dir)?, Fabric::Auto).await?;
     let convergence = converge(&gateway, META_REPLICA_COUNT as usize, timeout, wait_for_gc).await;
     gateway.shutdown().await;
     Ok(convergence)
@@ -204,7 +205,8 @@ pub async fn wait_for_convergence(
 /// Waits until every stripe has all its shards intact on their assigned disks. Returns the elapsed
 /// time.
 pub async fn wait_until_intact(cluster: &Cluster, timeout: Duration) -> Result<Duration> {
-    let gateway = start_internal_gateway(&cluster_section_of(&cluster.dir)?, Fabric::Auto).await?;
+    let gateway =
+        start_internal_gateway(&read_local_cluster_section(&cluster.dir)?, Fabric::Auto).await?;
     let wait_result =
         wait_while_pending(timeout, async || describe_pending_repair(&gateway).await).await;
     gateway.shutdown().await;
@@ -214,13 +216,13 @@ pub async fn wait_until_intact(cluster: &Cluster, timeout: Duration) -> Result<D
 /// Waits until the stripe table can be read and the reachable nodes hold enough intact shards to
 /// read each stripe. The check bypasses the gateways' caches.
 pub async fn wait_until_readable(cluster: &Cluster, timeout: Duration) -> Result<Duration> {
-    let cluster_config = cluster_section_of(&cluster.dir)?;
+    let cluster_config = read_local_cluster_section(&cluster.dir)?;
     wait_while_pending(timeout, async || {
         // Start a new gateway in each attempt, because gateway startup also needs the metadata
         // service and may fail.
         let gateway = start_internal_gateway(&cluster_config, Fabric::Auto).await?;
         let shard_stats =
-            async { verify_widths(&gateway, &all_stripes(gateway.metadata()).await?).await }.await;
+            async { verify_stripes(&gateway, &all_stripes(gateway.metadata()).await?).await }.await;
         gateway.shutdown().await;
         let shard_stats = shard_stats?;
         let is_unreadable = shard_stats.max_missing > PARITY_SHARDS;
@@ -250,9 +252,10 @@ pub async fn converge(
     } else {
         Ok(())
     };
-    let replica_mismatches = replicas::compare(gateway.metadata(), replica_count).await;
+    let replica_mismatches =
+        replicas::compare_replica_states(gateway.metadata(), replica_count).await;
     Convergence {
-        table: StripeTable::read(gateway.metadata()).await,
+        stripe_table: StripeTable::read(gateway.metadata()).await,
         repair_result,
         gc_result,
         replica_mismatches,
@@ -262,7 +265,7 @@ pub async fn converge(
 /// Describes the outstanding repair work, if there is any.
 async fn describe_pending_repair(gateway: &Gateway) -> Result<Option<String>> {
     let StripeTable { map, rows } = StripeTable::read(gateway.metadata()).await?;
-    let (healthy_group_count, total_group_count) = (map.groups_at_full_width(), map.groups.len());
+    let (healthy_group_count, total_group_count) = (map.healthy_group_count(), map.groups.len());
     if healthy_group_count < total_group_count {
         return Ok(Some(format!(
             "only {healthy_group_count} of {total_group_count} placement groups have all 14 disks available"
@@ -274,7 +277,7 @@ async fn describe_pending_repair(gateway: &Gateway) -> Result<Option<String>> {
             "{misplaced_count} stripes have shards that are not on their assigned disks"
         )));
     }
-    let shard_stats = verify_widths(gateway, &rows).await?;
+    let shard_stats = verify_stripes(gateway, &rows).await?;
     if shard_stats.full_width_stripes == shard_stats.stripes {
         return Ok(None);
     }

@@ -16,7 +16,7 @@ use tenfour_node::store::{
     FIRST_RECORD_OFFSET, SegmentHeader, ShardKey, Superblock, read_superblock_in,
 };
 use tenfour_types::DiskId;
-use tenfour_types::record::{ShardHeader, Stamp, header_bytes};
+use tenfour_types::record::{ShardHeader, Stamp, payload_offset_bytes};
 
 /// Alignment of records and segment headers within a segment file.
 const BLOCK_BYTES: usize = 4096;
@@ -26,7 +26,7 @@ const REPORTED_PROBLEMS_MAX: usize = 8;
 /// A copy of a shard on a disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct ShardCopy {
-    generation: u64,
+    segment_generation: u64,
     sequence: u64,
     record_bytes: usize,
     /// Whether every block matches its checksum in the header.
@@ -39,7 +39,7 @@ pub struct DiskReport {
     /// Number of stripes in the metadata.
     pub stripe_count: usize,
     /// Number of stripes with all their shards intact on the expected disks.
-    pub intact_stripes: usize,
+    pub intact_stripe_count: usize,
     /// Number of shard copies that the metadata does not reference.
     pub orphan_count: usize,
     pub orphan_bytes: u64,
@@ -139,7 +139,7 @@ fn build_report(
             };
             let Some(disk_id) = row
                 .override_for(index)
-                .or_else(|| table.map.home(row, index))
+                .or_else(|| table.map.home_disk_of(row, index))
             else {
                 continue;
             };
@@ -163,7 +163,7 @@ fn build_report(
                 ));
             }
         }
-        report.intact_stripes += usize::from(intact_shards == row.shape().total_shards());
+        report.intact_stripe_count += usize::from(intact_shards == row.shape().total_shards());
     }
     // A disk that is marked as lost gets no more writes, not even tombstones, so its leftover
     // shards do not count as orphans.
@@ -183,8 +183,11 @@ fn build_report(
 impl fmt::Display for DiskReport {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let to_mib = |bytes: u64| bytes >> 20;
-        let (total_stripe_count, intact_count, orphans) =
-            (self.stripe_count, self.intact_stripes, self.orphan_count);
+        let (total_stripe_count, intact_count, orphans) = (
+            self.stripe_count,
+            self.intact_stripe_count,
+            self.orphan_count,
+        );
         let (total_mib, orphaned_mib) = (to_mib(self.total_bytes), to_mib(self.orphan_bytes));
         write!(
             formatter,
@@ -197,8 +200,8 @@ impl fmt::Display for DiskReport {
 impl DiskReport {
     pub fn violations(&self, forbid_orphans: bool) -> Vec<Violation> {
         let mut violations = Vec::new();
-        if self.intact_stripes < self.stripe_count {
-            let (intact_count, total_stripe_count) = (self.intact_stripes, self.stripe_count);
+        if self.intact_stripe_count < self.stripe_count {
+            let (intact_count, total_stripe_count) = (self.intact_stripe_count, self.stripe_count);
             let text = format!(
                 "only {intact_count} of {total_stripe_count} stripes are intact on disk; {}",
                 self.shard_problems.join("; ")
@@ -214,7 +217,7 @@ impl DiskReport {
 }
 
 /// An entry in a segment: a stored shard copy, or tombstones for earlier ones.
-enum SegmentEvent {
+enum SegmentRecord {
     Stored(ShardKey, ShardCopy),
     Tombstoned(Vec<Tombstone>),
 }
@@ -237,8 +240,8 @@ fn read_disk_shards(dir: &Path, superblock: &Superblock) -> Result<HashMap<Shard
     let mut copies = HashMap::new();
     for event in events.into_values() {
         match event {
-            SegmentEvent::Stored(key, copy) => drop(copies.insert(key, copy)),
-            SegmentEvent::Tombstoned(tombstones) => {
+            SegmentRecord::Stored(key, copy) => drop(copies.insert(key, copy)),
+            SegmentRecord::Tombstoned(tombstones) => {
                 for Tombstone {
                     key,
                     generation,
@@ -246,7 +249,7 @@ fn read_disk_shards(dir: &Path, superblock: &Superblock) -> Result<HashMap<Shard
                 } in tombstones
                 {
                     let is_tombstoned_copy = |copy: &ShardCopy| {
-                        (copy.generation, copy.sequence) == (generation, sequence)
+                        (copy.segment_generation, copy.sequence) == (generation, sequence)
                     };
                     if copies.get(&key).is_some_and(is_tombstoned_copy) {
                         copies.remove(&key);
@@ -261,7 +264,11 @@ fn read_disk_shards(dir: &Path, superblock: &Superblock) -> Result<HashMap<Shard
 /// Adds a segment's records to `events`, keyed by sequence number. Skips records with a damaged
 /// header, as a node does. Such a record is not an orphan: a node can no longer find it, and its
 /// space is freed together with its segment.
-fn read_segment(segment: &[u8], superblock: &Superblock, events: &mut BTreeMap<u64, SegmentEvent>) {
+fn read_segment(
+    segment: &[u8],
+    superblock: &Superblock,
+    events: &mut BTreeMap<u64, SegmentRecord>,
+) {
     let headers = [0, BLOCK_BYTES]
         .into_iter()
         .filter_map(|offset| SegmentHeader::from_bytes(segment.get(offset..)?));
@@ -284,19 +291,19 @@ fn read_segment(segment: &[u8], superblock: &Superblock, events: &mut BTreeMap<u
             continue;
         };
         let is_at_expected_position =
-            stamp.segment == header.generation_id && stamp.belongs_at(offset as u32);
+            stamp.segment == header.generation_id && stamp.matches_offset(offset as u32);
         if !is_at_expected_position
             || last_sequence.is_some_and(|last_sequence| stamp.sequence <= last_sequence)
         {
             continue;
         }
         let event = if let Some(tombstones) = decode_tombstones(record) {
-            SegmentEvent::Tombstoned(tombstones)
+            SegmentRecord::Tombstoned(tombstones)
         } else if let Ok(shard_header) = ShardHeader::read(record, crc64)
-            && shard_header.read_table(record).is_ok()
+            && shard_header.read_block_crcs(record).is_ok()
         {
             let copy = ShardCopy {
-                generation: header.generation_id,
+                segment_generation: header.generation_id,
                 sequence: stamp.sequence,
                 record_bytes: shard_header.record_bytes(),
                 is_intact: is_intact(&shard_header, record),
@@ -304,7 +311,7 @@ fn read_segment(segment: &[u8], superblock: &Superblock, events: &mut BTreeMap<u
             if copy.is_intact {
                 next_offset = offset + copy.record_bytes;
             }
-            SegmentEvent::Stored(ShardKey::from(&shard_header), copy)
+            SegmentRecord::Stored(ShardKey::from(&shard_header), copy)
         } else {
             continue;
         };
@@ -315,9 +322,9 @@ fn read_segment(segment: &[u8], superblock: &Superblock, events: &mut BTreeMap<u
 
 fn is_intact(shard_header: &ShardHeader, record: &[u8]) -> bool {
     let payload_len = shard_header.payload_bytes as usize;
-    let payload_start = header_bytes(payload_len);
+    let payload_start = payload_offset_bytes(payload_len);
     match (
-        shard_header.read_table(record),
+        shard_header.read_block_crcs(record),
         record.get(payload_start..payload_start + payload_len),
     ) {
         (Ok(checksums), Some(payload)) => verify_blocks(payload, 0, &checksums).is_ok(),

@@ -7,7 +7,7 @@
 //! uses a new key, so that an earlier policy change that timed out cannot restore access by taking
 //! effect late.
 
-use crate::cluster::KEYS;
+use crate::cluster::ROOT_CREDENTIALS;
 use crate::load::endpoint::BUCKET;
 use crate::load::value::Value;
 use crate::load::workload::Journal;
@@ -28,12 +28,12 @@ use tokio::time::{Instant, sleep, timeout};
 const HOLDER_CREDENTIALS: (&str, &str) = ("holder", "a-holder-of-handles");
 const FIRST_CLIENT_ID: u16 = 3200;
 const ROUND_TIMEOUT: Duration = Duration::from_secs(20);
-const PAUSE: Duration = Duration::from_millis(100);
+const STEP_INTERVAL: Duration = Duration::from_millis(100);
 /// Number of pauses that add up to one second, the time limit for revoking a handle.
 const REVOCATION_PAUSE_COUNT: u32 = 10;
 /// Number of small objects that stay open for the whole run. Each is the only object in its stripe,
 /// so that repacking moves it while it is open.
-const KEPT_OBJECT_COUNT: u32 = 16;
+const LONG_LIVED_HANDLE_COUNT: u32 = 16;
 
 #[derive(Default)]
 pub struct HandleReport {
@@ -64,9 +64,9 @@ pub async fn run(
 ) -> HandleReport {
     let mut report = HandleReport::default();
     let run_holder = |(client_id, addresses)| {
-        let holder = Holder {
+        let holder = HandleHolder {
             client_id,
-            addresses,
+            http_and_rdma_address: addresses,
             journal: &journal,
             random: StdRng::seed_from_u64(seed ^ u64::from(client_id) << 40),
             sequence: 0,
@@ -83,9 +83,9 @@ pub async fn run(
     report
 }
 
-struct Holder<'a> {
+struct HandleHolder<'a> {
     client_id: u16,
-    addresses: &'a (String, String),
+    http_and_rdma_address: &'a (String, String),
     journal: &'a Journal,
     random: StdRng,
     sequence: u32,
@@ -94,12 +94,12 @@ struct Holder<'a> {
 
 /// The state that a holder keeps between rounds.
 struct Session {
-    bucket: S3,
-    client: Client,
-    kept_objects: Vec<(ObjectHandle, Value)>,
+    root_s3_client: S3,
+    holder_client: Client,
+    long_lived_handles: Vec<(ObjectHandle, Value)>,
 }
 
-impl Holder<'_> {
+impl HandleHolder<'_> {
     async fn run(mut self, metadata: &Metadata, deadline: Instant) -> HandleReport {
         let mut session = None;
         while Instant::now() < deadline {
@@ -115,13 +115,13 @@ impl Holder<'_> {
             let result = timeout(ROUND_TIMEOUT, step_future).await;
             if let Err(error) = result.unwrap_or_else(|elapsed| Err(elapsed.into())) {
                 self.report.failures.push(format!("{error:#}"));
-                sleep(PAUSE).await;
+                sleep(STEP_INTERVAL).await;
             }
         }
         // Close the connection now, so that versions pinned by open handles do not delay garbage
         // collection, which the run checks later.
         if let Some(session) = session {
-            session.client.disconnect().await;
+            session.holder_client.disconnect().await;
         }
         self.report
     }
@@ -137,31 +137,37 @@ impl Holder<'_> {
         };
         let command = ClusterCommand::PutUser { user };
         metadata.cluster_command(command).await??;
-        let attempt = self.next_sequence();
-        let bucket_name = format!("{BUCKET}-handles-{}-{attempt}", self.client_id);
-        let bucket = S3::new(&self.addresses.0, "us-east-1", &bucket_name, KEYS.0, KEYS.1)?;
+        let bucket_suffix = self.next_sequence();
+        let bucket_name = format!("{BUCKET}-handles-{}-{bucket_suffix}", self.client_id);
+        let bucket = S3::new(
+            &self.http_and_rdma_address.0,
+            "us-east-1",
+            &bucket_name,
+            ROOT_CREDENTIALS.0,
+            ROOT_CREDENTIALS.1,
+        )?;
         bucket.create_bucket().await?;
-        allow_reads(&bucket, "none").await?;
+        allow_reads_only_of(&bucket, "none").await?;
         let mut config = ClientConfig::new(access_key, secret_key);
-        config.endpoints = vec![self.addresses.1.parse()?];
+        config.endpoints = vec![self.http_and_rdma_address.1.parse()?];
         (config.pool_bytes, config.encryption) = (4 << 20, WireEncryption::Never);
         config.retry.patience = Duration::from_secs(2);
         let mut session = Session {
-            bucket,
-            client: Client::connect(config).await?,
-            kept_objects: Vec::new(),
+            root_s3_client: bucket,
+            holder_client: Client::connect(config).await?,
+            long_lived_handles: Vec::new(),
         };
-        for number in 0..KEPT_OBJECT_COUNT {
+        for number in 0..LONG_LIVED_HANDLE_COUNT {
             let key = format!("kept/{number}");
             let object = self.store_and_open(&session, &key, 64 << 10, false).await?;
-            session.kept_objects.push(object);
+            session.long_lived_handles.push(object);
         }
         Ok(session)
     }
 
     async fn run_round(&mut self, session: &Session) -> Result<()> {
         let key = format!("round-{}", self.next_sequence());
-        allow_reads(&session.bucket, &key).await?;
+        allow_reads_only_of(&session.root_s3_client, &key).await?;
         let size = self.random.random_range(8..400 << 10);
         let mut objects = Vec::new();
         for _ in 0..3 {
@@ -171,14 +177,14 @@ impl Holder<'_> {
                     .await?,
             );
         }
-        session.bucket.delete(&key).await?;
+        session.root_s3_client.delete(&key).await?;
         for _ in 0..3 {
-            for (handle, value) in objects.iter().chain(&session.kept_objects) {
+            for (handle, value) in objects.iter().chain(&session.long_lived_handles) {
                 if let Err(error) = self.verify_read(handle, *value).await {
                     self.report.failures.push(format!("{error:#}"));
                 }
             }
-            sleep(PAUSE).await;
+            sleep(STEP_INTERVAL).await;
         }
         if self.random.random_bool(0.5) {
             self.verify_revocation(session, &key, &objects).await?;
@@ -194,13 +200,18 @@ impl Holder<'_> {
         is_one_sided: bool,
     ) -> Result<(ObjectHandle, Value)> {
         let value = Value::new(self.client_id, self.next_sequence(), size);
-        session.bucket.put(key, value.pattern().to_bytes()).await?;
+        session
+            .root_s3_client
+            .put(key, value.pattern().to_bytes())
+            .await?;
         let options = OpenOptions {
             one_sided: is_one_sided,
             emulates_one_sided: true,
             ..OpenOptions::default()
         };
-        let handle = session.client.open(session.bucket.bucket(), key, &options);
+        let handle = session
+            .holder_client
+            .open(session.root_s3_client.bucket(), key, &options);
         let handle = handle.await?;
         if handle.object().etag.to_string() != value.etag() {
             self.add_violation("I2", &handle, "did not open the latest version");
@@ -242,19 +253,26 @@ impl Holder<'_> {
         key: &str,
         objects: &[(ObjectHandle, Value)],
     ) -> Result<()> {
-        allow_reads(&session.bucket, "none").await?;
+        allow_reads_only_of(&session.root_s3_client, "none").await?;
         // A paused or partitioned gateway cannot revoke handles, so count only the time during
         // which the gateway denies requests.
         for _ in 0..REVOCATION_PAUSE_COUNT {
-            let (bucket, options) = (session.bucket.bucket(), GetOptions::default());
-            let result = session.client.head_object(bucket, key, &options).await;
+            let (bucket, options) = (session.root_s3_client.bucket(), GetOptions::default());
+            let result = session
+                .holder_client
+                .head_object(bucket, key, &options)
+                .await;
             let error = result.err().context("HEAD of a deleted object succeeded")?;
             ensure!(error.code() == Some("AccessDenied"), error);
-            sleep(PAUSE).await;
+            sleep(STEP_INTERVAL).await;
         }
         for (handle, _) in objects {
             if handle.read_at(0, &mut [0; 8]).await.is_ok() {
-                self.add_violation("I12", handle, "was still readable one second after access was revoked");
+                self.add_violation(
+                    "I12",
+                    handle,
+                    "was still readable one second after access was revoked",
+                );
             }
         }
         self.report.verified_revocations += 1;
@@ -269,7 +287,10 @@ impl Holder<'_> {
     fn add_violation(&mut self, invariant: &'static str, handle: &ObjectHandle, problem: &str) {
         self.report.violations.push(Violation {
             invariant,
-            text: format!("{handle:?} through {} {problem}", self.addresses.1),
+            text: format!(
+                "{handle:?} through {} {problem}",
+                self.http_and_rdma_address.1
+            ),
             at: self.journal.now_us(),
         });
     }
@@ -278,7 +299,7 @@ impl Holder<'_> {
 /// Replaces the bucket's policy with one that lets the holder read only `key` and the objects under
 /// `kept/`. The policy also grants `s3:ListBucket`, so that a missing key is not reported as
 /// `AccessDenied`.
-async fn allow_reads(bucket: &S3, key: &str) -> Result<()> {
+async fn allow_reads_only_of(bucket: &S3, key: &str) -> Result<()> {
     let (arn, user) = (
         format!("arn:aws:s3:::{}", bucket.bucket()),
         HOLDER_CREDENTIALS.0,

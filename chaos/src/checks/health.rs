@@ -12,7 +12,7 @@
 //! tolerance allows, and checks that all data is still readable.
 
 use crate::checks::Violation;
-use crate::checks::availability::{FIRST_PROXIED_CLIENT, RECOVERY_TIMEOUT, is_gateway_faulted};
+use crate::checks::availability::{FIRST_EXEMPT_CLIENT_ID, RECOVERY_TIMEOUT, is_gateway_faulted};
 use crate::checks::convergence::{self, StripeTable};
 use crate::cluster::{Cluster, META_REPLICA_COUNT};
 use crate::faults::InjectedFault;
@@ -61,7 +61,9 @@ impl FailureTolerance {
     fn from_health(health: &Health) -> Self {
         // Ignore the tolerance if the health report's scan of the stripes was incomplete, because
         // the report itself then warns that the tolerance may be too high.
-        let tolerance = health.tolerance.filter(|_| health.stripes.is_complete);
+        let tolerance = health
+            .tolerance
+            .filter(|_| health.stripes.has_scanned_all_misplaced);
         let (nodes, disks) = tolerance
             .map(|tolerance| (tolerance.nodes, tolerance.disks))
             .unzip();
@@ -100,9 +102,11 @@ impl FailureTolerance {
             replicas: tolerated_replicas,
         };
         for row in rows {
-            let copies = row
-                .shards()
-                .map(|index| map.holders(row, index).filter(is_disk_available).collect());
+            let copies = row.shards().map(|index| {
+                map.shard_locations(row, index)
+                    .filter(is_disk_available)
+                    .collect()
+            });
             let copies_per_shard: Vec<Vec<DiskId>> = copies
                 .filter(|copies: &Vec<DiskId>| !copies.is_empty())
                 .collect();
@@ -151,7 +155,7 @@ fn tolerated_losses<D: Ord>(
 
 /// The result of one query of the health report.
 #[derive(Clone, Debug)]
-pub struct Sample {
+pub struct HealthSample {
     /// When the query started, in µs.
     pub started_us: u64,
     /// When the query ended, in µs.
@@ -170,7 +174,7 @@ pub async fn watch(
     metadata: &Metadata,
     journal: &Journal,
     deadline: Instant,
-) -> Vec<Sample> {
+) -> Vec<HealthSample> {
     let mut samples = Vec::new();
     let mut earlier_table = StripeTable::read(metadata).await.ok();
     while Instant::now() < deadline {
@@ -198,11 +202,11 @@ pub async fn watch(
         };
         let is_ok = health
             .as_ref()
-            .is_some_and(|health| Verdict::new(health).state == State::Ok);
+            .is_some_and(|health| Verdict::new(health).worst_severity == State::Ok);
         let reported_tolerance = health
             .as_ref()
             .map_or(FailureTolerance::NONE, FailureTolerance::from_health);
-        samples.push(Sample {
+        samples.push(HealthSample {
             started_us: query_start_us,
             ended_us: query_end_us,
             is_ok,
@@ -260,8 +264,12 @@ fn down_processes(cluster: &Cluster) -> BTreeSet<(String, String)> {
 
 /// Returns a violation for the first time that the health report overstated the fault tolerance,
 /// and for the first write outage during which the report said `ok`.
-pub fn check(samples: &[Sample], history: &[Record], faults: &[InjectedFault]) -> Vec<Violation> {
-    let is_overstated_throughout = |window: &&[Sample]| {
+pub fn check(
+    samples: &[HealthSample],
+    history: &[Record],
+    faults: &[InjectedFault],
+) -> Vec<Violation> {
+    let is_overstated_throughout = |window: &&[HealthSample]| {
         window
             .iter()
             .all(|sample| sample.claimed_tolerance.exceeds(sample.upper_bound))
@@ -270,7 +278,7 @@ pub fn check(samples: &[Sample], history: &[Record], faults: &[InjectedFault]) -
         .windows(OVERSTATED_SAMPLES_MIN)
         .find(is_overstated_throughout)
         .map(|window| {
-            let Sample {
+            let HealthSample {
                 started_us: first_start_us,
                 claimed_tolerance,
                 upper_bound: bound,
@@ -306,7 +314,7 @@ fn find_outage(
     faults: &[InjectedFault],
 ) -> Option<Violation> {
     let is_put = |record: &&Record| {
-        matches!(record.action, Action::Put { .. }) && record.client < FIRST_PROXIED_CLIENT
+        matches!(record.action, Action::Put { .. }) && record.client < FIRST_EXEMPT_CLIENT_ID
     };
     let mut puts: Vec<&Record> = history
         .iter()

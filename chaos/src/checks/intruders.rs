@@ -6,7 +6,7 @@
 //! under the same faults. An unreachable gateway is not a violation.
 
 use crate::checks::Violation;
-use crate::cluster::KEYS;
+use crate::cluster::ROOT_CREDENTIALS;
 use crate::load::endpoint::BUCKET;
 use crate::load::history::{Action, Condition, Outcome, Record};
 use crate::load::sent::VersionRegistry;
@@ -58,7 +58,7 @@ pub struct Intruder {
     client_id: u16,
     bucket: Bucket,
     journal: Journal,
-    versions: VersionRegistry,
+    version_registry: VersionRegistry,
     random: StdRng,
     sequence: u32,
     report: IntruderReport,
@@ -80,7 +80,7 @@ impl Intruder {
             client_id,
             bucket,
             journal,
-            versions: version_registry,
+            version_registry,
             random,
             sequence: 0,
             report: IntruderReport::default(),
@@ -97,8 +97,12 @@ impl Intruder {
                         .await;
                 }
                 _ => {
-                    self.send_unauthorized("with an expired URL", KEYS.1, URL_EXPIRY_DELAY)
-                        .await;
+                    self.send_unauthorized(
+                        "with an expired URL",
+                        ROOT_CREDENTIALS.1,
+                        URL_EXPIRY_DELAY,
+                    )
+                    .await;
                 }
             }
             sleep(Duration::from_millis(
@@ -116,7 +120,10 @@ impl Intruder {
     /// Sends a request with an invalid presigned URL, and checks that it is rejected. With a
     /// non-zero `send_delay`, the URL expires before it is sent.
     async fn send_unauthorized(&mut self, description: &str, secret: &str, send_delay: Duration) {
-        let (key, credentials) = (self.random_key(), Credentials::new(KEYS.0, secret));
+        let (key, credentials) = (
+            self.random_key(),
+            Credentials::new(ROOT_CREDENTIALS.0, secret),
+        );
         let validity = Duration::from_secs(if send_delay.is_zero() { 60 } else { 1 });
         let method = *["GET", "PUT", "DELETE"]
             .choose(&mut self.random)
@@ -169,10 +176,13 @@ impl Intruder {
             self.random.random_range(1000..ABORTED_UPLOAD_BYTES_MAX),
         );
         let value = Value::new(self.client_id, self.sequence, object_size);
-        self.versions.add(&key, value, value.etag());
+        self.version_registry.add(&key, value, value.etag());
         let url = self
             .bucket
-            .put_object(Some(&Credentials::new(KEYS.0, KEYS.1)), &key)
+            .put_object(
+                Some(&Credentials::new(ROOT_CREDENTIALS.0, ROOT_CREDENTIALS.1)),
+                &key,
+            )
             .sign(REQUEST_TIMEOUT);
         let content = value.pattern().to_bytes();
         let initial_bytes = self.random.random_range(0..content.len());

@@ -9,7 +9,7 @@
 //! For operations that overlap the listing or have an unknown outcome, either result is accepted.
 
 use crate::checks::versions::{
-    is_ineffective_removal, is_removed, latest_effect_time, may_be_removed,
+    is_removed, is_unanswered_forbidden_removal, latest_effect_time, may_be_removed,
 };
 use crate::load::history::{Action, Outcome, Record};
 use crate::load::value::Value;
@@ -57,7 +57,7 @@ pub fn check(history: &[Record]) -> Vec<(String, Record)> {
 
 fn is_possibly_applied_write(record: &Record) -> bool {
     let may_have_succeeded = matches!(record.outcome, Outcome::Done | Outcome::Unknown(_));
-    record.action.is_write() && may_have_succeeded && !is_ineffective_removal(record)
+    record.action.is_write() && may_have_succeeded && !is_unanswered_forbidden_removal(record)
 }
 
 /// Returns an error description if a key that the listing omits should have been listed.
@@ -72,14 +72,14 @@ fn check_unlisted_key(writes: &[&Record], listing: &Record) -> Option<String> {
         .iter()
         .filter(is_stored_before_listing_and_not_removed)
         .max_by_key(|put| put.start_us)?;
-    let may_hide_put = |write: &&Record| match write.action {
+    let may_delete_latest_put = |write: &&Record| match write.action {
         Action::Delete => true,
         Action::Expire(value) => latest_put.action.added_version() == Some(value),
         Action::Mark(marker) => !is_removed(writes, marker, listing),
         _ => false,
     };
     let may_be_deleted = writes.iter().any(|write| {
-        may_hide_put(write)
+        may_delete_latest_put(write)
             && latest_effect_time(write) >= latest_put.start_us
             && write.start_us <= listing.end_us
     });

@@ -39,8 +39,9 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
         }
     }
     let mut records_by_key: BTreeMap<&str, Vec<&Record>> = BTreeMap::new();
-    let is_key_operation =
-        |record: &&Record| !record.key.is_empty() && !versions::is_ineffective_removal(record);
+    let is_key_operation = |record: &&Record| {
+        !record.key.is_empty() && !versions::is_unanswered_forbidden_removal(record)
+    };
     for record in history.iter().filter(is_key_operation) {
         records_by_key.entry(&record.key).or_default().push(record);
     }

@@ -48,7 +48,7 @@ enum Effect {
         condition: Condition,
     },
     Read(Option<Value>),
-    Remove(Value),
+    RemoveVersion(Value),
 }
 
 struct Operation<'a> {
@@ -116,7 +116,7 @@ pub fn check(records: &[&Record]) -> Verdict {
 fn build_operations<'a>(records: &[&'a Record]) -> Vec<Operation<'a>> {
     let mut observed_versions: HashSet<Value> = records
         .iter()
-        .filter_map(|record| observed_value(record))
+        .filter_map(|record| referenced_version(record))
         .collect();
     // Treat acknowledged versions that may expire as observed, so that `merge_unobserved_versions`
     // keeps them distinct. The check can then detect that such a version disappeared before it was
@@ -167,7 +167,7 @@ fn build_operations<'a>(records: &[&'a Record]) -> Vec<Operation<'a>> {
 }
 
 /// Returns the version that an operation read, named in a precondition, or removed.
-fn observed_value(record: &Record) -> Option<Value> {
+fn referenced_version(record: &Record) -> Option<Value> {
     match (&record.action, &record.outcome) {
         (_, Outcome::Observed(read_value)) => *read_value,
         (
@@ -218,7 +218,7 @@ fn effect_of(record: &Record) -> Option<(Effect, bool)> {
             new_value: Some(marker),
             condition: Condition::None,
         },
-        Action::RemoveVersion { version, .. } => Effect::Remove(version),
+        Action::RemoveVersion { version, .. } => Effect::RemoveVersion(version),
         Action::Expire(value) => Effect::Write {
             new_value: None,
             condition: Condition::Is(value),
@@ -244,7 +244,7 @@ fn effect_of(record: &Record) -> Option<(Effect, bool)> {
 
 /// Returns the possible register values after `effect`. The list is empty if the effect is
 /// impossible while the register holds `register_value`.
-fn apply(
+fn apply_effect(
     effect: Effect,
     register_value: Option<Value>,
     possible_newest_versions: impl FnOnce(Value) -> Vec<Option<Value>>,
@@ -262,10 +262,10 @@ fn apply(
         } => (condition_holds(condition), written_value),
         Effect::Rejected { condition } => (!condition_holds(condition), register_value),
         Effect::Read(observed_value) => (observed_value == visible_object, register_value),
-        Effect::Remove(value) if register_value == Some(value) => {
+        Effect::RemoveVersion(value) if register_value == Some(value) => {
             return possible_newest_versions(value);
         }
-        Effect::Remove(_) => (true, register_value),
+        Effect::RemoveVersion(_) => (true, register_value),
     };
     if is_possible {
         vec![next_value]
@@ -290,7 +290,7 @@ fn possible_newest_versions(
             .filter_map(|op_index| operations.get(*op_index))
     };
     let removals = applied_operations().filter_map(|operation| match operation.effect {
-        Effect::Remove(value) => Some(value),
+        Effect::RemoveVersion(value) => Some(value),
         _ => None,
     });
     let removed_versions: HashSet<Value> = removals.chain([removed_version]).collect();
@@ -323,7 +323,7 @@ fn possible_newest_versions(
 }
 
 /// Applies pending operations to `states` in every possible order, and returns the resulting states
-/// in which operation `op_index` has been applied. Returns `None` if there are too many states.
+/// in which operation `completing_op_index` has been applied. Returns `None` if there are too many states.
 ///
 /// Dominated states (see [`VisitedStates`]) are not expanded, since the dominating state leads to
 /// the same outcomes.
@@ -331,7 +331,7 @@ fn reachable_states(
     operations: &[Operation<'_>],
     (pending_ops, completed_ops): (&BTreeSet<usize>, &BTreeSet<usize>),
     states: HashSet<SearchState>,
-    op_index: usize,
+    completing_op_index: usize,
 ) -> Option<Vec<SearchState>> {
     let mut result_states = Vec::new();
     let mut visited_states = VisitedStates::default();
@@ -341,14 +341,14 @@ fn reachable_states(
     let mut states: Vec<SearchState> = states.into_iter().collect();
     states.sort_by_key(|search_state| search_state.applied_ops.len());
     queue.extend(
-        states
-            .into_iter()
-            .filter(|search_state| visited_states.add(search_state, operations)),
+        states.into_iter().filter(|search_state| {
+            visited_states.insert_unless_dominated(search_state, operations)
+        }),
     );
     while let Some(search_state) = queue.pop_front() {
-        if search_state.applied_ops.contains(&op_index) {
+        if search_state.applied_ops.contains(&completing_op_index) {
             let mut search_state = search_state;
-            search_state.applied_ops.remove(&op_index);
+            search_state.applied_ops.remove(&completing_op_index);
             result_states.push(search_state);
             continue;
         }
@@ -371,7 +371,7 @@ fn reachable_states(
                     removed_version,
                 )
             };
-            for next_value in apply(
+            for next_value in apply_effect(
                 operation.effect,
                 search_state.register_value,
                 newest_versions_without,
@@ -382,7 +382,7 @@ fn reachable_states(
                     register_value: next_value,
                     applied_ops: next_applied_ops,
                 };
-                if visited_states.add(&next_state, operations) {
+                if visited_states.insert_unless_dominated(&next_state, operations) {
                     queue.push_back(next_state);
                 }
             }
@@ -404,7 +404,11 @@ struct VisitedStates {
 
 impl VisitedStates {
     /// Records a state. Returns false if it is dominated.
-    fn add(&mut self, search_state: &SearchState, operations: &[Operation<'_>]) -> bool {
+    fn insert_unless_dominated(
+        &mut self,
+        search_state: &SearchState,
+        operations: &[Operation<'_>],
+    ) -> bool {
         let has_known_outcome = |op_index: &usize| {
             operations
                 .get(*op_index)

@@ -53,7 +53,7 @@ impl ElectionMonitor {
         while Instant::now() < deadline {
             let status = metadata.status().await;
             if let Ok(status) = &status {
-                monitor.observe(status, journal.now_us());
+                monitor.record_leaders(status, journal.now_us());
             }
             let tolerated_failures = status.ok().and_then(|status| status.tolerated_failures());
             monitor.record_voting(
@@ -85,7 +85,7 @@ impl ElectionMonitor {
         }
     }
 
-    fn observe(&mut self, status: &MetadataStatus, now_us: u64) {
+    fn record_leaders(&mut self, status: &MetadataStatus, now_us: u64) {
         for (_, replica) in &status.replicas {
             for group_status in &replica.groups {
                 let Some(leader) = group_status.leader else {
@@ -114,7 +114,7 @@ impl ElectionMonitor {
 
 /// Compares the tables of all replicas, group by group, at the same log index. There must be no
 /// concurrent writes.
-pub async fn compare(metadata: &Metadata, replica_count: usize) -> Vec<Violation> {
+pub async fn compare_replica_states(metadata: &Metadata, replica_count: usize) -> Vec<Violation> {
     let mut violations = Vec::new();
     for group in std::iter::once(MetaGroupId(0)).chain(metadata.index_groups()) {
         let (started_at, mut attempts) = (Instant::now(), 0);
@@ -172,7 +172,7 @@ mod tests {
     use super::*;
     use tenfour_metadata_client::{GroupStatus, ReplicaStatus};
 
-    fn status(replica_views: &[(u64, u64, u64)]) -> MetadataStatus {
+    fn status_from_views(replica_term_leader_triples: &[(u64, u64, u64)]) -> MetadataStatus {
         let replica_status = |&(replica, term, leader): &(u64, u64, u64)| {
             let group = GroupStatus {
                 group: MetaGroupId(1),
@@ -193,7 +193,10 @@ mod tests {
             )
         };
         MetadataStatus {
-            replicas: replica_views.iter().map(replica_status).collect(),
+            replicas: replica_term_leader_triples
+                .iter()
+                .map(replica_status)
+                .collect(),
             unreachable: Vec::new(),
         }
     }
@@ -201,10 +204,10 @@ mod tests {
     #[test]
     fn detects_two_leaders_in_one_term_across_samples() {
         let mut monitor = ElectionMonitor::default();
-        monitor.observe(&status(&[(1, 4, 1), (2, 4, 1), (3, 3, 2)]), 1);
-        monitor.observe(&status(&[(1, 5, 3), (2, 4, 1)]), 2);
+        monitor.record_leaders(&status_from_views(&[(1, 4, 1), (2, 4, 1), (3, 3, 2)]), 1);
+        monitor.record_leaders(&status_from_views(&[(1, 5, 3), (2, 4, 1)]), 2);
         assert_eq!((monitor.term_count(), monitor.violations.len()), (3, 0));
-        monitor.observe(&status(&[(2, 5, 2)]), 3);
+        monitor.record_leaders(&status_from_views(&[(2, 5, 2)]), 3);
         assert_eq!(monitor.violations.len(), 1);
     }
 

@@ -6,10 +6,10 @@
 //! like key listings: only definite errors are reported.
 
 use crate::checks::Violation;
-use crate::checks::availability::FIRST_PROXIED_CLIENT;
+use crate::checks::availability::FIRST_EXEMPT_CLIENT_ID;
 use crate::load::history::{Action, Condition, ListedVersion, Outcome, Record};
 use crate::load::value::Value;
-use crate::load::versioned::{Lock, lock_for_key};
+use crate::load::versioned::{ObjectLockKind, lock_for_key};
 use std::collections::BTreeMap;
 
 /// Returns the latest time, in µs, at which a write can have taken effect. A write with an unknown
@@ -43,13 +43,13 @@ fn is_forbidden_removal(record: &Record) -> bool {
     let Action::RemoveVersion { version, bypass } = record.action else {
         return false;
     };
-    let lock_applies = |lock| !(bypass && lock == Lock::Governance);
+    let lock_applies = |lock| !(bypass && lock == ObjectLockKind::Governance);
     !version.is_marker() && lock_for_key(&record.key).is_some_and(lock_applies)
 }
 
 /// Whether the record is a request, with an unknown outcome, to remove a locked version. Object
 /// Lock must have rejected the request, so it is treated as having had no effect.
-pub fn is_ineffective_removal(record: &Record) -> bool {
+pub fn is_unanswered_forbidden_removal(record: &Record) -> bool {
     is_forbidden_removal(record) && matches!(record.outcome, Outcome::Unknown(_))
 }
 
@@ -63,7 +63,7 @@ pub fn version_histories(history: &[Record]) -> Vec<(&str, Value, Vec<Record>)> 
     let mut histories: BTreeMap<(&str, Value), Vec<Record>> = BTreeMap::new();
     for record in history
         .iter()
-        .filter(|record| !is_ineffective_removal(record))
+        .filter(|record| !is_unanswered_forbidden_removal(record))
     {
         let put_action = Action::Put {
             value: VERSION_PRESENT,
@@ -111,7 +111,7 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
         .iter()
         .filter(|record| record.action.is_write())
         .filter(may_have_succeeded);
-    for record in writes.filter(|record| !is_ineffective_removal(record)) {
+    for record in writes.filter(|record| !is_unanswered_forbidden_removal(record)) {
         writes_by_key.entry(&record.key).or_default().push(record);
     }
     let mut violations = Vec::new();
@@ -188,7 +188,7 @@ fn check_removal(record: &Record, writes: &[&Record]) -> Option<&'static str> {
         // The fault-injecting proxy may corrupt a request's credentials, so requests of clients
         // that use the proxy can be rejected legitimately.
         Outcome::Rejected
-            if !is_forbidden_removal(record) && record.client < FIRST_PROXIED_CLIENT =>
+            if !is_forbidden_removal(record) && record.client < FIRST_EXEMPT_CLIENT_ID =>
         {
             Some("was rejected, although the version is not locked")
         }

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 /// overwritten objects, so only a few of the flips hit data that is still read.
 const FLIPS_PER_FAULT: usize = 1000;
 /// Maximum number of random offsets that are tried in search of non-zero bytes to corrupt.
-const PROBES_MAX: usize = 10_000;
+const FLIP_ATTEMPTS_MAX: usize = 10_000;
 /// Size of an atomic disk write.
 const BLOCK_BYTES: usize = 4096;
 /// Maximum number of blocks lost per fault.
@@ -55,7 +55,7 @@ pub fn flip_bits(disk_dir: &Path, random: &mut StdRng) -> Result<String> {
         .map(open_with_len)
         .collect::<Result<Vec<_>>>()?;
     let mut flip_count = 0;
-    for _ in 0..PROBES_MAX {
+    for _ in 0..FLIP_ATTEMPTS_MAX {
         let (file, len) = segments
             .choose(random)
             .context("cannot flip bits: the disk has no segment files")?;

@@ -7,7 +7,7 @@ pub mod proxy;
 use crate::cluster::{Cluster, SMALL_DISK_BYTES};
 use crate::load::workload::Journal;
 use crate::net::Partition;
-use crate::schedule::{FaultKind, NODES_DAMAGED_MAX, PlannedFault, is_small};
+use crate::schedule::{FaultKind, NODES_WITH_DATA_LOSS_MAX, PlannedFault, is_small_cluster};
 use anyhow::{Context, Result, anyhow, bail};
 use corruption::flip_bits;
 use rand::rngs::StdRng;
@@ -19,7 +19,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
-use tenfour_daemon::connect::cluster_section_of;
+use tenfour_daemon::connect::read_local_cluster_section;
 use tenfour_gateway::failpoints::NAMES;
 use tenfour_metadata_client::Metadata;
 use tenfour_placement::{ClusterMap, node_tolerance};
@@ -66,7 +66,7 @@ enum UndoAction {
     StopThrottling(Pid),
     RestoreSpace(PathBuf),
     Resume(Pid),
-    Heal(Partition),
+    EndPartition(Partition),
 }
 
 /// Injects the planned faults, and returns when the last one has ended. Their start offsets are
@@ -83,7 +83,10 @@ pub async fn inject_faults(
 ) -> Vec<InjectedFault> {
     let started_at = Instant::now();
     let mut random = StdRng::seed_from_u64(seed ^ 0xb175);
-    let (is_small, shard_fault_mutex) = (is_small(metadata.map().nodes.len()), &Mutex::new(()));
+    let (is_small, shard_fault_mutex) = (
+        is_small_cluster(metadata.map().nodes.len()),
+        &Mutex::new(()),
+    );
     let injection_futures = planned_faults
         .into_iter()
         .enumerate()
@@ -165,7 +168,7 @@ async fn wait_for_node_tolerance(metadata: &Metadata) -> bool {
     let deadline = Instant::now() + SMALL_CLUSTER_RECOVERY_TIMEOUT;
     while Instant::now() < deadline {
         if let Ok(health) = Health::collect(metadata, TimeBudget::for_check()).await
-            && health.stripes.is_complete
+            && health.stripes.has_scanned_all_misplaced
             && health
                 .tolerance
                 .is_some_and(|tolerance| tolerance.nodes > 0)
@@ -177,7 +180,7 @@ async fn wait_for_node_tolerance(metadata: &Metadata) -> bool {
     false
 }
 
-/// Whether every stripe stays readable after losing `NODES_DAMAGED_MAX` nodes, the most that can
+/// Whether every stripe stays readable after losing `NODES_WITH_DATA_LOSS_MAX` nodes, the most that can
 /// lose data in one fault plan.
 async fn all_stripes_survive_node_losses(metadata: &Metadata) -> bool {
     let rows_result = all_stripes(metadata).await;
@@ -189,11 +192,14 @@ async fn all_stripes_survive_node_losses(metadata: &Metadata) -> bool {
 
 /// Whether a stripe remains readable after losing any two of the nodes that hold its shards.
 fn survives_node_losses(map: &ClusterMap, row: &StripeRow) -> bool {
-    let disk_of = |index| row.override_for(index).or_else(|| map.home(row, index));
+    let disk_of = |index| {
+        row.override_for(index)
+            .or_else(|| map.home_disk_of(row, index))
+    };
     let nodes = row
         .shards()
         .filter_map(|index| map.node_of(disk_of(index)?));
-    node_tolerance(nodes, row.shape()) >= Some(NODES_DAMAGED_MAX)
+    node_tolerance(nodes, row.shape()) >= Some(NODES_WITH_DATA_LOSS_MAX)
 }
 
 /// Returns the process name of the leader of a random metadata group. The name is derived from the
@@ -210,7 +216,7 @@ async fn random_leader_name(
         .replicas
         .iter()
         .find(|(_, replica)| replica.replica == leader_id)?;
-    let configured_addresses = cluster_section_of(&cluster.dir).ok()?.metadata;
+    let configured_addresses = read_local_cluster_section(&cluster.dir).ok()?.metadata;
     Some(format!(
         "meta-{}",
         1 + configured_addresses
@@ -226,7 +232,7 @@ fn end_fault(cluster: &Cluster, action: UndoAction) -> Result<()> {
         UndoAction::Resume(pid) | UndoAction::StopThrottling(pid) => {
             Ok(kill_process(pid, Signal::CONT)?)
         }
-        UndoAction::Heal(partition) => cluster
+        UndoAction::EndPartition(partition) => cluster
             .network
             .as_ref()
             .context("network isolation is not enabled")?
@@ -302,7 +308,7 @@ fn start_fault(
                 "{crash_point}:{}",
                 random.random_range(1..=CRASH_POINT_HITS_MAX)
             );
-            cluster.set_next_env(&fault.victim, "TENFOUR_STOP_AT", &crash_point)?;
+            cluster.set_env_for_next_start(&fault.victim, "TENFOUR_STOP_AT", &crash_point)?;
             kill_process(pid, Signal::KILL)?;
             Ok((
                 UndoAction::None,
@@ -399,7 +405,7 @@ fn start_partition(
     };
     let partition = network.start_partition(fault_index, &cut_links)?;
     Ok((
-        UndoAction::Heal(partition),
+        UndoAction::EndPartition(partition),
         format!(
             "{direction} {peer_names} is dropped for {} ms",
             fault.duration.as_millis()

@@ -2,8 +2,8 @@
 //! supervisor restarts them. The first three hosts each run a metadata replica, a node and a
 //! gateway. The other hosts run only a node.
 
-use crate::cluster::KEYS;
-use crate::net::Network;
+use crate::cluster::ROOT_CREDENTIALS;
+use crate::net::TestNetwork;
 use anyhow::{Context, Result};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -15,12 +15,12 @@ use tenfour_daemon::config::{self, ClusterSection, CommonConfig, Credentials, wr
 use tenfour_daemon::files::write_private_text;
 use tokio::process::{Child, Command};
 
-/// Number of hosts before (`INITIAL_HOSTS`) and after (`ALL_HOSTS`) the cluster is expanded.
-pub(super) const INITIAL_HOSTS: u32 = 3;
-pub(super) const ALL_HOSTS: u32 = 5;
+/// Number of hosts before (`INITIAL_HOST_COUNT`) and after (`FINAL_HOST_COUNT`) the cluster is expanded.
+pub(super) const INITIAL_HOST_COUNT: u32 = 3;
+pub(super) const FINAL_HOST_COUNT: u32 = 5;
 const DISKS_PER_HOST: u32 = 2;
 
-pub(super) struct Machines {
+pub(super) struct SimulatedHosts {
     program: PathBuf,
     dir: PathBuf,
     addresses: BTreeMap<u32, Ipv4Addr>,
@@ -28,11 +28,11 @@ pub(super) struct Machines {
     processes: BTreeMap<u32, Vec<Child>>,
 }
 
-impl Machines {
+impl SimulatedHosts {
     /// Creates the network and the cluster's secrets.
     pub(super) fn create(program: PathBuf, dir: &Path) -> Result<Self> {
-        let names: Vec<String> = (1..=ALL_HOSTS).map(host_name).collect();
-        let network = Network::create(&names)?;
+        let names: Vec<String> = (1..=FINAL_HOST_COUNT).map(host_name).collect();
+        let network = TestNetwork::create(&names)?;
         let addresses = (1..)
             .zip(names.iter().filter_map(|name| network.address(name)))
             .collect();
@@ -44,8 +44,8 @@ impl Machines {
         };
         write_private_text(&dir.join("cluster.key"), &"5a".repeat(32))?;
         let credentials = Credentials {
-            access_key: KEYS.0.to_owned(),
-            secret_key: KEYS.1.to_owned(),
+            access_key: ROOT_CREDENTIALS.0.to_owned(),
+            secret_key: ROOT_CREDENTIALS.1.to_owned(),
         };
         write_private(&dir.join("credentials"), &credentials)?;
         write_private_text(&dir.join("cluster.toml"), &machines.cluster_section_toml())?;
@@ -59,13 +59,19 @@ impl Machines {
     /// Returns a client for the gateway of a host.
     pub(super) fn client(&self, host: u32) -> Result<S3> {
         let endpoint = format!("http://{}:9000", self.addresses[&host]);
-        Ok(S3::new(&endpoint, "us-east-1", "hosts", KEYS.0, KEYS.1)?)
+        Ok(S3::new(
+            &endpoint,
+            "us-east-1",
+            "hosts",
+            ROOT_CREDENTIALS.0,
+            ROOT_CREDENTIALS.1,
+        )?)
     }
 
     /// Starts all processes of a host.
     pub(super) fn boot(&mut self, host: u32) -> Result<()> {
         let (name, is_first_boot) = (host_name(host), !self.processes.contains_key(&host));
-        let roles: &[&str] = if host <= INITIAL_HOSTS {
+        let roles: &[&str] = if host <= INITIAL_HOST_COUNT {
             &["meta", "node", "gateway"]
         } else {
             &["node"]
@@ -110,7 +116,7 @@ impl Machines {
     }
 
     fn cluster_section_toml(&self) -> String {
-        let replica_addresses: Vec<String> = (1..=INITIAL_HOSTS)
+        let replica_addresses: Vec<String> = (1..=INITIAL_HOST_COUNT)
             .map(|host| format!("'{}:9101'", self.addresses[&host]))
             .collect();
         format!(
@@ -133,7 +139,7 @@ impl Machines {
                     host == 1 && is_first_boot
                 ));
                 lines.extend(
-                    (1..=INITIAL_HOSTS)
+                    (1..=INITIAL_HOST_COUNT)
                         .map(|peer| format!("{peer} = '{}:9101'", self.addresses[&peer])),
                 );
             }

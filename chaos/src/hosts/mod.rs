@@ -12,17 +12,17 @@ use crate::checks::availability::RECOVERY_TIMEOUT;
 use crate::checks::convergence::REPAIR_TIMEOUT;
 use crate::run::{keep_temp_dir, resolve_binary};
 use anyhow::{Context, Result, bail, ensure};
-use machines::{ALL_HOSTS, INITIAL_HOSTS, Machines};
+use machines::{FINAL_HOST_COUNT, INITIAL_HOST_COUNT, SimulatedHosts};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 use tenfour_client::{Pattern, S3};
-use tenfour_daemon::connect::connect_within;
+use tenfour_daemon::connect::connect_with_retry;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_report::model::{Health, TimeBudget};
-use tenfour_report::node_actions::{self, pending_slots};
+use tenfour_report::node_actions::{self, pending_slot_move_count};
 use tenfour_report::stripes::all_stripes;
 use tenfour_report::verdict::{State, Verdict};
 use tenfour_types::{NodeId, Shape};
@@ -60,7 +60,8 @@ pub async fn run(
         return Ok(0);
     }
     let dir = tempfile::tempdir()?;
-    let machines = Machines::create(resolve_binary(arguments.tenfour.as_deref())?, dir.path())?;
+    let machines =
+        SimulatedHosts::create(resolve_binary(arguments.tenfour.as_deref())?, dir.path())?;
     let Err(error) = run_scenario(machines).await else {
         return Ok(0);
     };
@@ -69,15 +70,15 @@ pub async fn run(
     Ok(1)
 }
 
-async fn run_scenario(mut machines: Machines) -> Result<()> {
-    (1..=INITIAL_HOSTS).try_for_each(|host| machines.boot(host))?;
-    let metadata = connect_within(&machines.read_cluster_section()?, RECOVERY_TIMEOUT).await?;
-    wait_for_nodes(&metadata, INITIAL_HOSTS).await?;
+async fn run_scenario(mut machines: SimulatedHosts) -> Result<()> {
+    (1..=INITIAL_HOST_COUNT).try_for_each(|host| machines.boot(host))?;
+    let metadata = connect_with_retry(&machines.read_cluster_section()?, RECOVERY_TIMEOUT).await?;
+    wait_for_nodes(&metadata, INITIAL_HOST_COUNT).await?;
     metadata
         .cluster_command(ClusterCommand::BuildGroups { count: None })
         .await??;
     let load = Workload {
-        clients: (1..=INITIAL_HOSTS)
+        clients: (1..=INITIAL_HOST_COUNT)
             .map(|host| Ok((host, machines.client(host)?)))
             .collect::<Result<_>>()?,
         last_killed_host: Cell::new(None),
@@ -89,19 +90,19 @@ async fn run_scenario(mut machines: Machines) -> Result<()> {
     .await?;
     tokio::select! {
         result = lose_hosts_and_grow(&mut machines, &metadata, &load) => result,
-        result = load.store_forever() => result,
+        result = load.store_until_failure() => result,
     }
 }
 
 async fn lose_hosts_and_grow(
-    machines: &mut Machines,
+    machines: &mut SimulatedHosts,
     metadata: &Metadata,
     load: &Workload,
 ) -> Result<()> {
-    load.check("three hosts").await?;
+    load.verify_puts_and_reads("three hosts").await?;
     // The wiped host is not the last to be killed, so the reads after the next kill depend on its
     // rebuilt shards.
-    for host in 1..=INITIAL_HOSTS {
+    for host in 1..=INITIAL_HOST_COUNT {
         kill_and_check(machines, metadata, load, host).await?;
         if host == WIPED_HOST {
             machines.wipe(host)?;
@@ -116,11 +117,11 @@ async fn lose_hosts_and_grow(
         "expected 8+4 as the widest stripe shape on three hosts, but found {stripe_counts_by_shape:?}"
     );
 
-    let new_hosts = INITIAL_HOSTS + 1..=ALL_HOSTS;
+    let new_hosts = INITIAL_HOST_COUNT + 1..=FINAL_HOST_COUNT;
     new_hosts.clone().try_for_each(|host| machines.boot(host))?;
-    wait_for_nodes(metadata, ALL_HOSTS).await?;
+    wait_for_nodes(metadata, FINAL_HOST_COUNT).await?;
     node_actions::add(metadata, new_hosts.map(NodeId).collect()).await?;
-    load.check("growing to five hosts").await?;
+    load.verify_puts_and_reads("growing to five hosts").await?;
     kill_and_check(machines, metadata, load, 1).await?;
     let stripe_counts_by_shape = count_stripes_by_shape(metadata).await?;
     println!("stripes by shape: {stripe_counts_by_shape:?}");
@@ -132,7 +133,7 @@ async fn lose_hosts_and_grow(
 }
 
 async fn kill_and_check(
-    machines: &mut Machines,
+    machines: &mut SimulatedHosts,
     metadata: &Metadata,
     load: &Workload,
     host: u32,
@@ -140,7 +141,8 @@ async fn kill_and_check(
     println!("{}", wait_until_ok(metadata).await?);
     load.last_killed_host.set(Some(host));
     machines.kill(host).await?;
-    load.check(&format!("host {host} is dead")).await
+    load.verify_puts_and_reads(&format!("host {host} is dead"))
+        .await
 }
 
 /// Waits until nothing is left to repair or move, and returns the summary of the cluster's health.
@@ -148,12 +150,12 @@ async fn wait_until_ok(metadata: &Metadata) -> Result<String> {
     let check_health = async || {
         let health = Health::collect(metadata, TimeBudget::for_check()).await?;
         let (verdict, map) = (Verdict::new(&health), &health.status.map);
-        let is_rebalanced = map.slots_moving() + pending_slots(map) == 0;
+        let is_rebalanced = map.moving_slot_count() + pending_slot_move_count(map) == 0;
         let tolerates_node_failure = health
             .tolerance
             .is_some_and(|tolerance| tolerance.nodes > 0);
         ensure!(
-            verdict.state == State::Ok && is_rebalanced && tolerates_node_failure,
+            verdict.worst_severity == State::Ok && is_rebalanced && tolerates_node_failure,
             "{verdict:?}"
         );
         Ok(verdict.summary)
@@ -215,7 +217,7 @@ impl Workload {
 
     /// Stores objects until one cannot be stored. A PUT is retried, since its gateway may just have
     /// been killed.
-    async fn store_forever(&self) -> Result<()> {
+    async fn store_until_failure(&self) -> Result<()> {
         for (number, size) in (0..).zip(OBJECT_SIZES.into_iter().cycle()) {
             let size = if number % LARGE_OBJECT_INTERVAL == 0 {
                 LARGE_OBJECT_BYTES
@@ -235,7 +237,7 @@ impl Workload {
 
     /// Waits until `PUTS_PER_PHASE` more PUTs have succeeded, and then reads every acknowledged
     /// object, without retries.
-    async fn check(&self, phase: &str) -> Result<()> {
+    async fn verify_puts_and_reads(&self, phase: &str) -> Result<()> {
         let target_count = self.acknowledged_objects.borrow().len() + PUTS_PER_PHASE;
         while self.acknowledged_objects.borrow().len() < target_count {
             sleep(POLL_INTERVAL).await;

@@ -5,7 +5,7 @@
 //! After each read, the buffer is filled with `MARKER` and left unused for seconds, which is longer
 //! than most injected pauses of a node. The marker must still be intact when the buffer is reused.
 
-use crate::cluster::KEYS;
+use crate::cluster::ROOT_CREDENTIALS;
 use crate::violation::Violation;
 use anyhow::{Result, ensure};
 use rand::rngs::StdRng;
@@ -59,7 +59,7 @@ impl DirectReader {
     /// Connects to a gateway's native endpoint and stores the objects. Fails unless one of the
     /// first reads is direct.
     pub async fn prepare(endpoint: &str, seed: u64) -> Result<Self> {
-        let mut config = ClientConfig::new(KEYS.0, KEYS.1);
+        let mut config = ClientConfig::new(ROOT_CREDENTIALS.0, ROOT_CREDENTIALS.1);
         config.endpoints = vec![endpoint.parse()?];
         config.encryption = WireEncryption::Never;
         config.pool_bytes = BUFFER_COUNT * BUFFER_BYTES;
@@ -110,7 +110,7 @@ impl DirectReader {
             self.check_marker(&buffer);
             let buffer = match self.read(buffer).await {
                 Some(buffer) => Some(buffer),
-                None => self.lease_released_buffer().await,
+                None => self.reacquire_cancelled_buffer().await,
             };
             if let Some(mut buffer) = buffer {
                 buffer.fill(MARKER);
@@ -153,14 +153,15 @@ impl DirectReader {
         self.report.direct_reads += usize::from(is_direct);
         let (data, rest) = buffer.split_at(end - start);
         if result.is_ok_and(|got| {
-            got.bytes != data.len() || !content(number, OBJECT_BYTES).matches(start as u64, data)
+            got.bytes != data.len()
+                || !object_content(number, OBJECT_BYTES).matches(start as u64, data)
         }) {
             self.add_violation(
                 "I3",
                 &format!("wrong data for bytes {start}..{end} of object {key}"),
             );
         }
-        if !is_marked(rest) {
+        if !is_filled_with_marker(rest) {
             self.add_violation(
                 "I3",
                 &format!("a read of {} bytes wrote past its range", data.len()),
@@ -169,7 +170,7 @@ impl DirectReader {
         Some(buffer)
     }
 
-    async fn lease_released_buffer(&mut self) -> Option<Buffer> {
+    async fn reacquire_cancelled_buffer(&mut self) -> Option<Buffer> {
         self.report.cancelled_reads += 1;
         let lease = timeout(READ_TIMEOUT, self.client.buffer(BUFFER_BYTES)).await;
         let buffer = lease.ok().and_then(Result::ok);
@@ -180,7 +181,7 @@ impl DirectReader {
     }
 
     fn check_marker(&mut self, buffer: &[u8]) {
-        if !is_marked(buffer) {
+        if !is_filled_with_marker(buffer) {
             self.add_violation("I14", "a buffer was written to after its read had ended");
         }
     }
@@ -200,7 +201,7 @@ pub(crate) async fn put_objects(
 ) -> Result<()> {
     for number in 0..count {
         let mut body = client.buffer(object_bytes).await?;
-        content(number, object_bytes).copy_to(&mut body);
+        object_content(number, object_bytes).copy_to(&mut body);
         let (key, options) = (number.to_string(), PutOptions::default());
         client
             .put_object(bucket, &key, &body.freeze(), &options)
@@ -210,11 +211,11 @@ pub(crate) async fn put_objects(
 }
 
 /// Returns the content of an object that [`put_objects`] stored.
-pub(crate) fn content(object_number: u64, object_bytes: usize) -> Pattern {
+pub(crate) fn object_content(object_number: u64, object_bytes: usize) -> Pattern {
     Pattern::new(object_number + 1, object_bytes as u64)
 }
 
-fn is_marked(bytes: &[u8]) -> bool {
+fn is_filled_with_marker(bytes: &[u8]) -> bool {
     const MARKED_PAGE: [u8; 4096] = [MARKER; 4096];
     bytes
         .chunks(MARKED_PAGE.len())

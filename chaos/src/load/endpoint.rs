@@ -4,7 +4,7 @@
 //! that is read is identified by its ETag. Its bytes are then compared with the expected content,
 //! which is generated from the version's `Value`.
 
-use crate::cluster::KEYS;
+use crate::cluster::ROOT_CREDENTIALS;
 use crate::load::history::{Condition, Outcome};
 use crate::load::sent::VersionRegistry;
 use crate::load::value::Value;
@@ -30,7 +30,7 @@ pub struct Endpoint {
     /// Display name.
     pub name: String,
     /// The object versions sent so far, shared by all endpoints of the run.
-    pub versions: VersionRegistry,
+    pub version_registry: VersionRegistry,
     /// The versioned bucket, accessed through the same gateway over HTTP.
     pub versioned_bucket: Option<VersionedBucket>,
     client: Client,
@@ -44,7 +44,7 @@ impl Endpoint {
         address: &str,
         version_registry: VersionRegistry,
     ) -> Result<Self> {
-        let mut config = ClientConfig::new(KEYS.0, KEYS.1);
+        let mut config = ClientConfig::new(ROOT_CREDENTIALS.0, ROOT_CREDENTIALS.1);
         config.retry.attempts_max = 1;
         config.connect_deadline = Duration::from_secs(5);
         config.answer_deadline = Duration::from_secs(15);
@@ -56,7 +56,7 @@ impl Endpoint {
         let client = Client::connect(config).await?;
         Ok(Self {
             name,
-            versions: version_registry,
+            version_registry,
             versioned_bucket: None,
             client,
         })
@@ -64,7 +64,7 @@ impl Endpoint {
 
     /// Adds access to the versioned bucket, if `address` is an HTTP address.
     pub fn with_versioned_bucket(mut self, address: &str) -> Self {
-        self.versioned_bucket = VersionedBucket::new(address, self.versions.clone());
+        self.versioned_bucket = VersionedBucket::new(address, self.version_registry.clone());
         self
     }
 
@@ -106,7 +106,7 @@ impl Endpoint {
         value: Value,
         condition: Condition,
     ) -> Result<PutItem, String> {
-        self.versions.add(key, value, value.etag());
+        self.version_registry.add(key, value, value.etag());
         let buffer = self.client.buffer(value.bytes() as usize).await;
         let mut buffer = buffer.map_err(|error| error.to_string())?;
         value.pattern().copy_to(&mut buffer);
@@ -114,7 +114,7 @@ impl Endpoint {
             Condition::None => Precondition::None,
             Condition::Absent => Precondition::Absent,
             Condition::Is(expected) => {
-                let etag = self.versions.etag(expected);
+                let etag = self.version_registry.etag(expected);
                 Precondition::Match(vec![
                     etag.ok_or("the If-Match condition names a version that was never stored")?,
                 ])
@@ -137,7 +137,7 @@ impl Endpoint {
     ) -> Outcome {
         let content = value.pattern().to_bytes();
         let part_ends = [PART_BYTES.min(content.len()), content.len()];
-        self.versions
+        self.version_registry
             .add(key, value, value.multipart_etag(&part_ends));
         let upload_id = match self
             .client
@@ -283,7 +283,7 @@ impl Endpoint {
             Range::From(first, end) => (first, end.unwrap_or(u64::MAX).min(value.bytes())),
             _ => (0, value.bytes()),
         };
-        self.verify_read(key, object, |value| {
+        self.identify_and_verify(key, object, |value| {
             if returned_range != expected_range(value)
                 || data.len() as u64 != returned_range.1 - returned_range.0
             {
@@ -309,18 +309,18 @@ impl Endpoint {
             .head_object(BUCKET, key, &GetOptions::default())
             .await
         {
-            Ok(head_result) => self.verify_read(key, &head_result.object, |_| Ok(())),
+            Ok(head_result) => self.identify_and_verify(key, &head_result.object, |_| Ok(())),
             Err(error) => classify_read_error(&error),
         }
     }
 
-    fn verify_read(
+    fn identify_and_verify(
         &self,
         key: &str,
         object: &ObjectInfo,
         verify_content: impl Fn(Value) -> Result<(), String>,
     ) -> Outcome {
-        let value = self.versions.find(key, object.etag, object.size);
+        let value = self.version_registry.find(key, object.etag, object.size);
         match value.and_then(|value| verify_content(value).map(|()| value)) {
             Ok(value) => Outcome::Observed(Some(value)),
             Err(problem) => Outcome::Wrong(problem),
@@ -337,18 +337,18 @@ impl Endpoint {
             Ok(listing) => listing,
             Err(error) => return Outcome::Failed(error.to_string()),
         };
-        let to_version = |entry: Entry| match entry {
+        let to_key_and_value = |entry: Entry| match entry {
             Entry::Object {
                 key, size, etag, ..
             } => self
-                .versions
+                .version_registry
                 .find(&key, etag, size)
                 .map(|value| (key, value)),
             Entry::CommonPrefix(prefix) => Err(format!(
                 "the listing unexpectedly contains the common prefix {prefix}"
             )),
         };
-        match listing.entries.into_iter().map(to_version).collect() {
+        match listing.entries.into_iter().map(to_key_and_value).collect() {
             Ok(versions) => Outcome::Listed(versions),
             Err(problem) => Outcome::Wrong(problem),
         }

@@ -58,7 +58,7 @@ pub async fn put_lifecycle_rule(address: &str) -> Result<()> {
         "<LifecycleConfiguration><Rule><ID>chaos</ID><Status>Enabled</Status><Filter><Prefix>{PREFIX}</Prefix></Filter>\
          <Expiration><Days>1</Days></Expiration></Rule></LifecycleConfiguration>"
     );
-    let (access_key, secret_key) = cluster::KEYS;
+    let (access_key, secret_key) = cluster::ROOT_CREDENTIALS;
     let s3 = S3::new(address, "us-east-1", BUCKET, access_key, secret_key)?;
     s3.ask("PUT", None, &[("lifecycle", "")], &[], rules)
         .await?;

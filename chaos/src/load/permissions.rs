@@ -24,7 +24,7 @@ const CHANGE_INTERVAL_RANGE_MS: std::ops::Range<u64> = 80..400;
 const REQUEST_PAUSE_RANGE_MS: std::ops::Range<u64> = 5..40;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Client id of the admin. The guest's clients, one per gateway, take the next ids.
-const FIRST_CLIENT_ID: u16 = 3000;
+const ADMIN_CLIENT_ID: u16 = 3000;
 const GUEST_SECRET_KEY: &str = "a-guest-and-no-more";
 const BUNDLE_HEADERS: [(&str, &str); 2] = [
     ("x-tigris-bundle-format", "tar"),
@@ -45,7 +45,7 @@ pub async fn run(
         .zip(&gateway_addresses)
         .map(|(gateway_number, address)| {
             let random =
-                StdRng::seed_from_u64(seed ^ u64::from(FIRST_CLIENT_ID + gateway_number) << 40);
+                StdRng::seed_from_u64(seed ^ u64::from(ADMIN_CLIENT_ID + gateway_number) << 40);
             let guest_client = Guest {
                 gateway_number,
                 address,
@@ -54,10 +54,10 @@ pub async fn run(
             };
             guest_client.run(&current_guest_number, deadline)
         });
-    let random = StdRng::seed_from_u64(seed ^ u64::from(FIRST_CLIENT_ID) << 40);
+    let random = StdRng::seed_from_u64(seed ^ u64::from(ADMIN_CLIENT_ID) << 40);
     let admin = Admin {
         metadata,
-        gateways: &gateway_addresses,
+        gateway_addresses: &gateway_addresses,
         journal: &journal,
         random,
     };
@@ -74,7 +74,7 @@ fn guest_name(guest_number: u32) -> String {
 /// The client that changes the guest's permissions.
 struct Admin<'a> {
     metadata: Metadata,
-    gateways: &'a [String],
+    gateway_addresses: &'a [String],
     journal: &'a Journal,
     random: StdRng,
 }
@@ -82,7 +82,7 @@ struct Admin<'a> {
 impl Admin<'_> {
     async fn run(mut self, current_guest_number: &AtomicU32, deadline: Instant) {
         for guest_number in 1.. {
-            let mut is_acknowledged = self.set_allowed(guest_number, true).await
+            let mut is_acknowledged = self.set_guest_enabled(guest_number, true).await
                 && self.create_guest_bucket(guest_number).await;
             if is_acknowledged {
                 current_guest_number.store(guest_number, Ordering::Relaxed);
@@ -91,7 +91,7 @@ impl Admin<'_> {
             while is_acknowledged && Instant::now() < deadline {
                 self.pause().await;
                 is_allowed = !is_allowed;
-                is_acknowledged = self.set_allowed(guest_number, is_allowed).await;
+                is_acknowledged = self.set_guest_enabled(guest_number, is_allowed).await;
             }
             self.pause().await;
             if Instant::now() >= deadline {
@@ -109,7 +109,12 @@ impl Admin<'_> {
 
     /// Creates the guest's bucket, owned by the guest. Returns whether that succeeded.
     async fn create_guest_bucket(&mut self, guest_number: u32) -> bool {
-        let Some(address) = self.gateways.iter().cycle().nth(guest_number as usize) else {
+        let Some(address) = self
+            .gateway_addresses
+            .iter()
+            .cycle()
+            .nth(guest_number as usize)
+        else {
             return false;
         };
         let name = guest_name(guest_number);
@@ -129,7 +134,7 @@ impl Admin<'_> {
     }
 
     /// Enables or disables the guest. Returns whether the change was acknowledged.
-    async fn set_allowed(&mut self, guest_number: u32, is_allowed: bool) -> bool {
+    async fn set_guest_enabled(&mut self, guest_number: u32, is_allowed: bool) -> bool {
         let (access_key, start_us) = (guest_name(guest_number), self.journal.now_us());
         let user = User {
             access_key: access_key.clone(),
@@ -149,7 +154,7 @@ impl Admin<'_> {
         };
         let is_acknowledged = outcome == Outcome::Done;
         self.journal.add(Record {
-            client: FIRST_CLIENT_ID,
+            client: ADMIN_CLIENT_ID,
             endpoint: "metadata".to_owned(),
             key: access_key,
             action: if is_allowed {
@@ -182,13 +187,14 @@ impl Guest<'_> {
             .await;
             let guest_number = current_guest_number.load(Ordering::Relaxed);
             if guest_number > 0 {
-                let uses_bundle = self.random.random_ratio(1, 3);
-                self.try_read(guest_name(guest_number), uses_bundle).await;
+                let use_bundle_request = self.random.random_ratio(1, 3);
+                self.try_read(guest_name(guest_number), use_bundle_request)
+                    .await;
             }
         }
     }
 
-    async fn try_read(&self, guest_name: String, uses_bundle: bool) {
+    async fn try_read(&self, guest_name: String, use_bundle_request: bool) {
         let Ok(s3) = S3::new(
             self.address,
             "us-east-1",
@@ -199,7 +205,7 @@ impl Guest<'_> {
             return;
         };
         let start_us = self.journal.now_us();
-        let request = if uses_bundle {
+        let request = if use_bundle_request {
             let body = r#"{"keys": ["nothing"]}"#.to_owned();
             s3.ask("POST", None, &[("bundle", "")], &BUNDLE_HEADERS, body)
         } else {
@@ -211,7 +217,7 @@ impl Guest<'_> {
             Err(_) => Outcome::Failed("timed out".to_owned()),
         };
         self.journal.add(Record {
-            client: FIRST_CLIENT_ID + self.gateway_number,
+            client: ADMIN_CLIENT_ID + self.gateway_number,
             endpoint: format!("gateway-{}", self.gateway_number),
             key: guest_name,
             action: Action::Use,

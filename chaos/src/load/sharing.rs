@@ -5,7 +5,7 @@
 //! A policy change with an unknown outcome may take effect much later, so the workload switches to
 //! a new bucket after such a change.
 
-use crate::cluster::KEYS;
+use crate::cluster::ROOT_CREDENTIALS;
 use crate::load::endpoint::BUCKET;
 use crate::load::history::{Action, Outcome, Record, SHARED_PREFIXES, VisitorOperation};
 use crate::load::versioned::error_code;
@@ -26,7 +26,7 @@ const POLICY_CHANGE_INTERVAL_RANGE_MS: std::ops::Range<u64> = 80..400;
 const REQUEST_PAUSE_RANGE_MS: std::ops::Range<u64> = 5..40;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Client id of the admin. The visitor's clients, one per gateway, take the next ids.
-const FIRST_CLIENT_ID: u16 = 3100;
+const ADMIN_CLIENT_ID: u16 = 3100;
 /// Access key and secret key of the visitor.
 const VISITOR_CREDENTIALS: (&str, &str) = ("visitor", "a-visitor-and-no-more");
 
@@ -41,7 +41,7 @@ pub async fn run(
     // Number of the current bucket; 0 until the first bucket has been created.
     let current_bucket_number = AtomicU32::new(0);
     let rng_for_client = |client_offset: u16| {
-        StdRng::seed_from_u64(seed ^ u64::from(FIRST_CLIENT_ID + client_offset) << 40)
+        StdRng::seed_from_u64(seed ^ u64::from(ADMIN_CLIENT_ID + client_offset) << 40)
     };
     let visitor_clients = (1..)
         .zip(&gateway_addresses)
@@ -56,7 +56,7 @@ pub async fn run(
         });
     let admin = Admin {
         metadata,
-        gateways: &gateway_addresses,
+        gateway_addresses: &gateway_addresses,
         journal: &journal,
         random: rng_for_client(0),
     };
@@ -136,7 +136,7 @@ pub fn build_policy(
 /// The client that changes the bucket policy.
 struct Admin<'a> {
     metadata: Metadata,
-    gateways: &'a [String],
+    gateway_addresses: &'a [String],
     journal: &'a Journal,
     random: StdRng,
 }
@@ -174,8 +174,8 @@ impl Admin<'_> {
     }
 
     fn random_gateway(&mut self) -> &str {
-        let index = self.random.random_range(0..self.gateways.len());
-        self.gateways.get(index).map_or("", String::as_str)
+        let index = self.random.random_range(0..self.gateway_addresses.len());
+        self.gateway_addresses.get(index).map_or("", String::as_str)
     }
 
     /// Creates the visitor, a user with no bucket or policy of its own. Idempotent. Returns whether
@@ -200,7 +200,7 @@ impl Admin<'_> {
     /// for a missing key, S3 returns `AccessDenied` to a user without list permission, even if the
     /// policy allows the GET.
     async fn create_bucket(&mut self, bucket_number: u32) -> bool {
-        let Some(s3) = s3_client(self.random_gateway(), bucket_number, KEYS) else {
+        let Some(s3) = s3_client(self.random_gateway(), bucket_number, ROOT_CREDENTIALS) else {
             return false;
         };
         let create_and_fill = async {
@@ -224,7 +224,7 @@ impl Admin<'_> {
             &allowed_operations,
             self.random.random_bool(0.3),
         );
-        let Some(s3) = s3_client(self.random_gateway(), bucket_number, KEYS) else {
+        let Some(s3) = s3_client(self.random_gateway(), bucket_number, ROOT_CREDENTIALS) else {
             return false;
         };
         let method = if policy_text.is_some() {
@@ -247,7 +247,7 @@ impl Admin<'_> {
         };
         let is_acknowledged = outcome == Outcome::Done;
         self.journal.add(Record {
-            client: FIRST_CLIENT_ID,
+            client: ADMIN_CLIENT_ID,
             endpoint: "a gateway".to_owned(),
             key: bucket_name(bucket_number),
             action: Action::Share(allowed_operations),
@@ -302,7 +302,7 @@ impl Visitor<'_> {
             Err(_) => Outcome::Failed("timed out".to_owned()),
         };
         self.journal.add(Record {
-            client: FIRST_CLIENT_ID + self.gateway_number,
+            client: ADMIN_CLIENT_ID + self.gateway_number,
             endpoint: format!("gateway-{}", self.gateway_number),
             key: s3.bucket().to_owned(),
             action: Action::Visit(operation),

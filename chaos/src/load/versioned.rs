@@ -3,7 +3,7 @@
 //! Requests are never retried, and all bytes read are verified. A version's id is recorded when
 //! first seen, and must never change.
 
-use crate::cluster::KEYS;
+use crate::cluster::ROOT_CREDENTIALS;
 use crate::load::history::{Condition, ListedVersion, Outcome};
 use crate::load::sent::VersionRegistry;
 use crate::load::value::Value;
@@ -15,16 +15,16 @@ const BUCKET: &str = "chaos-versions";
 /// Number of keys without Object Lock, whose versions can therefore be deleted.
 pub const UNLOCKED_KEY_COUNT: u32 = 4;
 /// Keys whose versions are protected by Object Lock, one key for each kind of lock.
-pub const LOCKED_KEYS: [(&str, Lock); 3] = [
-    ("held/0", Lock::LegalHold),
-    ("governed/0", Lock::Governance),
-    ("compliant/0", Lock::Compliance),
+pub const LOCKED_KEYS: [(&str, ObjectLockKind); 3] = [
+    ("held/0", ObjectLockKind::LegalHold),
+    ("governed/0", ObjectLockKind::Governance),
+    ("compliant/0", ObjectLockKind::Compliance),
 ];
 /// A retention date that no run will reach.
 const RETAINED_UNTIL: &str = "2099-01-01T00:00:00Z";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Lock {
+pub enum ObjectLockKind {
     LegalHold,
     /// Governance-mode retention, which a privileged user can bypass.
     Governance,
@@ -33,7 +33,7 @@ pub enum Lock {
 }
 
 /// Returns the lock applied to all versions of `key`, if any.
-pub fn lock_for_key(key: &str) -> Option<Lock> {
+pub fn lock_for_key(key: &str) -> Option<ObjectLockKind> {
     LOCKED_KEYS
         .iter()
         .find(|(locked_key, _)| *locked_key == key)
@@ -58,7 +58,7 @@ pub fn is_versioned(key: &str) -> bool {
 #[derive(Clone)]
 pub struct VersionedBucket {
     s3: S3,
-    versions: VersionRegistry,
+    registry: VersionRegistry,
 }
 
 impl VersionedBucket {
@@ -66,7 +66,7 @@ impl VersionedBucket {
     pub fn new(address: &str, version_registry: VersionRegistry) -> Option<Self> {
         Some(Self {
             s3: new_client(address).ok()?,
-            versions: version_registry,
+            registry: version_registry,
         })
     }
 
@@ -103,22 +103,22 @@ impl VersionedBucket {
     /// Stores a value as a new version, with the object lock configured for its key.
     pub async fn put(&self, key: &str, value: Value, condition: Condition) -> Outcome {
         let etag = value.etag();
-        self.versions.add(key, value, etag.clone());
+        self.registry.add(key, value, etag.clone());
         let lock_headers: &[(&str, &str)] = match lock_for_key(key) {
             None => &[],
-            Some(Lock::LegalHold) => &[("x-amz-object-lock-legal-hold", "ON")],
-            Some(Lock::Governance) => &[
+            Some(ObjectLockKind::LegalHold) => &[("x-amz-object-lock-legal-hold", "ON")],
+            Some(ObjectLockKind::Governance) => &[
                 ("x-amz-object-lock-mode", "GOVERNANCE"),
                 ("x-amz-object-lock-retain-until-date", RETAINED_UNTIL),
             ],
-            Some(Lock::Compliance) => &[
+            Some(ObjectLockKind::Compliance) => &[
                 ("x-amz-object-lock-mode", "COMPLIANCE"),
                 ("x-amz-object-lock-retain-until-date", RETAINED_UNTIL),
             ],
         };
         let expected_etag = match condition {
             Condition::Is(expected_value) => self
-                .versions
+                .registry
                 .etag(expected_value)
                 .map(|etag| format!("\"{etag}\"")),
             _ => None,
@@ -165,7 +165,7 @@ impl VersionedBucket {
     fn record_version(&self, key: &str, version: Value, response: &Answer) -> Outcome {
         match response
             .header(VERSION_ID_HEADER)
-            .map(|id| self.versions.record_version_id(key, version, id))
+            .map(|id| self.registry.record_version_id(key, version, id))
         {
             Some(Ok(())) => Outcome::Done,
             Some(Err(problem)) => Outcome::Wrong(problem),
@@ -212,8 +212,8 @@ impl VersionedBucket {
         let Some(version_id) = response.header(VERSION_ID_HEADER) else {
             return Outcome::Wrong("the read's response has no version id".to_owned());
         };
-        let observed_version = self.versions.find(key, etag, size).and_then(|observed_version| {
-            self.versions.record_version_id(key, observed_version, version_id)?;
+        let observed_version = self.registry.find(key, etag, size).and_then(|observed_version| {
+            self.registry.record_version_id(key, observed_version, version_id)?;
             let is_intact = observed_version.bytes() == response.body.len() as u64
                 && observed_version.pattern().matches(0, &response.body);
             if method == "GET" && !is_intact {
@@ -235,7 +235,7 @@ impl VersionedBucket {
     }
 
     fn version_id_for(&self, key: &str, version: Value) -> Option<String> {
-        self.versions
+        self.registry
             .version_ids(key)
             .into_iter()
             .find(|(known_version, _)| *known_version == version)
@@ -327,7 +327,7 @@ impl VersionedBucket {
             let (key, version) = if is_marker {
                 let key = xml_text(entry, "Key").ok_or("a listed delete marker has no Key")?;
                 let known_marker = self
-                    .versions
+                    .registry
                     .version_ids(key)
                     .into_iter()
                     .find(|(_, candidate_id)| candidate_id == version_id);
@@ -337,7 +337,7 @@ impl VersionedBucket {
                 )
             } else {
                 let (key, version) = self.parse_entry(entry)?;
-                self.versions.record_version_id(key, version, version_id)?;
+                self.registry.record_version_id(key, version, version_id)?;
                 (key, version)
             };
             let is_latest = xml_text(entry, "IsLatest") == Some("true");
@@ -361,7 +361,7 @@ impl VersionedBucket {
         let (Some(etag), Some(size)) = (etag.as_deref().and_then(parse_etag), size) else {
             return Err(format!("the listing entry for {key} has no ETag or Size"));
         };
-        Ok((key, self.versions.find(key, etag, size)?))
+        Ok((key, self.registry.find(key, etag, size)?))
     }
 
     /// Fetches all pages of a listing. Each pair in `pagination_params` is (XML element, query
@@ -397,7 +397,13 @@ impl VersionedBucket {
 const VERSION_ID_HEADER: &str = "x-amz-version-id";
 
 fn new_client(address: &str) -> Result<S3, ClientError> {
-    S3::new(address, "us-east-1", BUCKET, KEYS.0, KEYS.1)
+    S3::new(
+        address,
+        "us-east-1",
+        BUCKET,
+        ROOT_CREDENTIALS.0,
+        ROOT_CREDENTIALS.1,
+    )
 }
 
 fn no_body() -> String {

@@ -24,7 +24,7 @@ const COLD_KEY_COUNT: u32 = 60;
 /// readable while the other objects in their stripes are replaced.
 const WRITE_ONCE_KEY_COUNT: u32 = 8;
 /// Size of a body that is small enough to share a stripe with others.
-const SMALL_BYTES: u64 = 4 << 10;
+const SMALL_OBJECT_BYTES: u64 = 4 << 10;
 /// Maximum body size in the versioned bucket, where replaced versions keep using space.
 const VERSION_BYTES_MAX: u64 = 64 << 10;
 /// An operation that needs a version id picks one of the key's newest versions whose ids are known,
@@ -253,8 +253,8 @@ impl Worker {
     }
 
     fn choose_versioned_request(&mut self) -> (String, Action) {
-        let locked_index = self.random.random_range(0..3 * LOCKED_KEYS.len());
-        if let Some((key, _)) = LOCKED_KEYS.get(locked_index) {
+        let locked_key_draw = self.random.random_range(0..3 * LOCKED_KEYS.len());
+        if let Some((key, _)) = LOCKED_KEYS.get(locked_key_draw) {
             return ((*key).to_owned(), self.choose_locked_key_action(key));
         }
         let key = format!(
@@ -323,7 +323,7 @@ impl Worker {
 
     /// Picks a version whose id is known, with a bias towards the newest.
     fn pick_version(&mut self, key: &str) -> Option<Value> {
-        let version_ids = self.endpoint.versions.version_ids(key);
+        let version_ids = self.endpoint.version_registry.version_ids(key);
         let index_from_newest = if self.random.random() {
             0
         } else {
@@ -339,7 +339,7 @@ impl Worker {
     /// Returns a PUT of a new value that is small enough to share a stripe.
     pub fn small_put_action(&mut self, condition: Condition) -> Action {
         Action::Put {
-            value: self.next_value(SMALL_BYTES),
+            value: self.next_value(SMALL_OBJECT_BYTES),
             condition,
             parts: false,
         }

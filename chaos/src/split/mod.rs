@@ -12,7 +12,7 @@ mod tables;
 mod verify;
 
 use crate::checks::{self, Violation, availability, replicas};
-use crate::cluster::{Cluster, ClusterOptions, KEYS, META_REPLICA_COUNT};
+use crate::cluster::{Cluster, ClusterOptions, META_REPLICA_COUNT, ROOT_CREDENTIALS};
 use crate::load::endpoint::BUCKET;
 use crate::load::history::save;
 use crate::load::retrying::{self, ClientStats};
@@ -28,7 +28,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 use tenfour_client::S3;
-use tenfour_daemon::connect::{cluster_section_of, connect};
+use tenfour_daemon::connect::{connect, read_local_cluster_section};
 use tenfour_metadata::server::bench::OBJECT_GROUP_ID;
 use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_types::MetaGroupId;
@@ -84,11 +84,11 @@ struct SplitReport {
 /// Fills a group, splits it and checks the result. Returns the number of invariant violations.
 pub async fn run(arguments: SplitArguments) -> Result<usize> {
     let options = ClusterOptions {
-        program: resolve_binary(arguments.tenfour.as_deref())?,
-        nodes: NODE_AND_GATEWAY_COUNTS.0,
-        gateways: NODE_AND_GATEWAY_COUNTS.1,
+        tenfour_binary: resolve_binary(arguments.tenfour.as_deref())?,
+        node_count: NODE_AND_GATEWAY_COUNTS.0,
+        gateway_count: NODE_AND_GATEWAY_COUNTS.1,
         is_isolated: false,
-        cache: true,
+        is_cache_enabled: true,
         lifecycle_day: None,
         encrypt: false,
         backup_interval: BACKUP_INTERVAL,
@@ -123,7 +123,7 @@ pub async fn run(arguments: SplitArguments) -> Result<usize> {
     let result = LocalSet::new()
         .run_until(run_split(
             &cluster,
-            &options.program,
+            &options.tenfour_binary,
             &arguments,
             &synthetic_objects,
             &journal,
@@ -181,7 +181,7 @@ async fn run_split(
     objects: &SyntheticObjects,
     journal: &Journal,
 ) -> Result<SplitReport> {
-    let metadata = connect(&cluster_section_of(&cluster.dir)?).await?;
+    let metadata = connect(&read_local_cluster_section(&cluster.dir)?).await?;
     if let Err(error) = metadata
         .cluster_command(ClusterCommand::EndLease {
             lease: objects.lease,
@@ -194,9 +194,15 @@ async fn run_split(
         .http_endpoints
         .first()
         .context("no gateway serves HTTP")?;
-    S3::new(http_endpoint, "us-east-1", BUCKET, KEYS.0, KEYS.1)?
-        .create_bucket()
-        .await?;
+    S3::new(
+        http_endpoint,
+        "us-east-1",
+        BUCKET,
+        ROOT_CREDENTIALS.0,
+        ROOT_CREDENTIALS.1,
+    )?
+    .create_bucket()
+    .await?;
     VersionedBucket::create(http_endpoint).await?;
     let endpoints = open_endpoints(cluster, &VersionRegistry::default()).await?;
     let initial_usage = resources::usage_by_process(cluster);
@@ -239,7 +245,8 @@ async fn run_split(
     );
     let (objects_by_group, object_violations) = verify::check(cluster, &metadata, objects).await?;
     violations.extend(object_violations);
-    violations.extend(replicas::compare(&metadata, META_REPLICA_COUNT as usize).await);
+    violations
+        .extend(replicas::compare_replica_states(&metadata, META_REPLICA_COUNT as usize).await);
     violations.extend(resources::check_usage(
         &initial_usage,
         &resources::usage_by_process(cluster),
@@ -291,9 +298,12 @@ fn print_report(arguments: &SplitArguments, fill_time: Duration, report: &SplitR
         );
     });
     print_line("time to store the objects", format_seconds(fill_time));
-    progress.phases.iter().for_each(|(phase, duration)| {
-        print_line(progress::phase_label(*phase), format_seconds(*duration));
-    });
+    progress
+        .phase_durations
+        .iter()
+        .for_each(|(phase, duration)| {
+            print_line(progress::phase_label(*phase), format_seconds(*duration));
+        });
     print_line("leaders killed", progress.leader_kills.len().to_string());
     print_line("client requests", client_stats.requests.to_string());
     print_line("  retries", client_stats.retry_count.to_string());

@@ -5,11 +5,11 @@
 //! Objects are numbered, and their keys sort in the same order as the numbers. A number is skipped
 //! if its key belongs to another metadata group.
 
-use crate::cluster::{Cluster, KEYS};
+use crate::cluster::{Cluster, ROOT_CREDENTIALS};
 use anyhow::{Context, Result, bail, ensure};
 use std::time::SystemTime;
 use tenfour_client::S3;
-use tenfour_daemon::connect::{cluster_section_of, connect};
+use tenfour_daemon::connect::{connect, read_local_cluster_section};
 use tenfour_metadata::server::bench::OBJECT_GROUP_ID;
 use tenfour_metadata_client::api::{
     ClusterCommand, Envelope, IndexCommand, Precondition, Watermark,
@@ -38,7 +38,7 @@ pub(super) struct SyntheticObjects {
     /// One past the last object number.
     pub(super) end_number: u64,
     /// The metadata group of each key slot, before the split.
-    slots: Vec<MetaGroupId>,
+    group_by_key_slot: Vec<MetaGroupId>,
     modified_ms: u64,
 }
 
@@ -64,10 +64,16 @@ impl SyntheticObjects {
             .http_endpoints
             .first()
             .context("no gateway serves HTTP")?;
-        S3::new(http_endpoint, "us-east-1", BUCKET, KEYS.0, KEYS.1)?
-            .create_bucket()
-            .await?;
-        let metadata = connect(&cluster_section_of(&cluster.dir)?).await?;
+        S3::new(
+            http_endpoint,
+            "us-east-1",
+            BUCKET,
+            ROOT_CREDENTIALS.0,
+            ROOT_CREDENTIALS.1,
+        )?
+        .create_bucket()
+        .await?;
+        let metadata = connect(&read_local_cluster_section(&cluster.dir)?).await?;
         // Disable automatic splitting. Otherwise the group would be split before the test requests
         // it, and split again while the test counts the objects.
         if let Err(error) = metadata
@@ -88,11 +94,11 @@ impl SyntheticObjects {
             lease: lease.id(),
             count,
             end_number: u64::MAX,
-            slots: config.slots.clone(),
+            group_by_key_slot: config.key_slot_owners.clone(),
             modified_ms: u64::try_from(now.as_millis())?,
         };
         ensure!(
-            objects.slots.contains(&OBJECT_GROUP_ID),
+            objects.group_by_key_slot.contains(&OBJECT_GROUP_ID),
             "no key slots are assigned to {OBJECT_GROUP_ID}"
         );
         let first_number = objects
@@ -120,7 +126,7 @@ impl SyntheticObjects {
     /// Whether an object with this number exists.
     pub(super) fn contains(&self, number: u64) -> bool {
         let slot = usize::from(key_slot(self.bucket, &object_key(number)));
-        number < self.end_number && self.slots.get(slot) == Some(&OBJECT_GROUP_ID)
+        number < self.end_number && self.group_by_key_slot.get(slot) == Some(&OBJECT_GROUP_ID)
     }
 
     /// Builds the command that a gateway would send to store an object.

@@ -26,7 +26,7 @@ const COPY_PHASE_KILL_DELAY: Duration = Duration::from_secs(30);
 /// Observations made during a split.
 #[derive(Default)]
 pub(super) struct SplitProgress {
-    pub(super) phases: Vec<(SplitPhase, Duration)>,
+    pub(super) phase_durations: Vec<(SplitPhase, Duration)>,
     /// Peak memory of any metadata replica.
     pub(super) peak_memory_kib: u64,
     /// Peak disk usage of any replica's directory.
@@ -87,27 +87,27 @@ impl SplitProgress {
 
     fn record_phase(&mut self, phase: SplitPhase, elapsed: Duration) {
         match self
-            .phases
+            .phase_durations
             .last_mut()
             .filter(|(last_phase, _)| *last_phase == phase)
         {
             Some((_, duration)) => *duration += elapsed,
             None => {
-                if let Some((last_phase, duration)) = self.phases.last() {
+                if let Some((last_phase, duration)) = self.phase_durations.last() {
                     println!(
                         "  {} in {:.0} s",
                         phase_label(*last_phase),
                         duration.as_secs_f64()
                     );
                 }
-                self.phases.push((phase, elapsed));
+                self.phase_durations.push((phase, elapsed));
             }
         }
     }
 
     fn should_kill_leader(&self, split: &Split) -> bool {
         let phase_duration = self
-            .phases
+            .phase_durations
             .last()
             .map_or(Duration::ZERO, |(_, duration)| *duration);
         match split.phase {
@@ -219,7 +219,7 @@ mod tests {
         );
         assert!(progress.should_kill_leader(&split_in_phase(SplitPhase::Trimming, &[1, 2, 3])));
         assert_eq!(
-            progress.phases,
+            progress.phase_durations,
             [(
                 SplitPhase::Copying,
                 Duration::from_secs(1) + COPY_PHASE_KILL_DELAY

@@ -11,7 +11,7 @@ use anyhow::{Context, Result, bail};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
-use tenfour_metadata::server::bench::IndexGroup;
+use tenfour_metadata::server::bench::ObjectGroup;
 
 /// PUT commands per batch. Each batch ends with a watermark command, so that the group discards the
 /// replies that it has cached for them.
@@ -20,7 +20,7 @@ const BATCH_SIZE: usize = 4096;
 /// headroom for compaction.
 const BYTES_PER_OBJECT: u64 = 1400;
 /// Disk space for everything other than the objects.
-const BASE_BYTES: u64 = 4 << 30;
+const BASE_DISK_BYTES: u64 = 4 << 30;
 const PROGRESS_REPORT_COUNT: u64 = 10;
 /// Directory of the change log, which records the rows that each Raft log entry changed, for
 /// incremental backups. It is removed after the tables are filled, so that the next backup is a
@@ -40,7 +40,7 @@ pub(super) fn check_space(dir: &Path, object_count: u64) -> Result<()> {
         rustix::fs::statvfs(dir).with_context(|| format!("failed to stat {}", dir.display()))?;
     let (free_bytes, required_bytes) = (
         fs_stat.f_bavail.saturating_mul(fs_stat.f_frsize),
-        object_count * BYTES_PER_OBJECT + BASE_BYTES,
+        object_count * BYTES_PER_OBJECT + BASE_DISK_BYTES,
     );
     if free_bytes < required_bytes {
         let path = dir.display();
@@ -59,7 +59,7 @@ pub(super) fn fill(cluster_dir: &Path, objects: &SyntheticObjects) -> Result<()>
     let mut remaining_replica_dirs = replica_dirs(cluster_dir);
     let mut applied_indexes = Vec::new();
     for replica_dir in &remaining_replica_dirs {
-        applied_indexes.push(IndexGroup::open(replica_dir)?.applied());
+        applied_indexes.push(ObjectGroup::open(replica_dir)?.last_applied_index());
     }
     // Start from the replica with the highest applied index. It has every acknowledged command,
     // because the leader applies a command before acknowledging it.
@@ -69,7 +69,7 @@ pub(super) fn fill(cluster_dir: &Path, objects: &SyntheticObjects) -> Result<()>
     let source_replica_dir = remaining_replica_dirs.swap_remove(source_position);
 
     let (mut group, started_at, mut stored_count) =
-        (IndexGroup::open(&source_replica_dir)?, Instant::now(), 0);
+        (ObjectGroup::open(&source_replica_dir)?, Instant::now(), 0);
     let (mut object_numbers, mut batch) = (
         objects.numbers().peekable(),
         Vec::with_capacity(BATCH_SIZE + 1),
@@ -100,10 +100,10 @@ pub(super) fn fill(cluster_dir: &Path, objects: &SyntheticObjects) -> Result<()>
     group.checkpoint()?;
     drop(group);
 
-    let tables_dir = IndexGroup::tables_path(&source_replica_dir);
+    let tables_dir = ObjectGroup::tables_path(&source_replica_dir);
     remove_dir_if_exists(&tables_dir.join(CHANGE_LOG_DIR))?;
     for replica_dir in &remaining_replica_dirs {
-        let destination_dir = IndexGroup::tables_path(replica_dir);
+        let destination_dir = ObjectGroup::tables_path(replica_dir);
         remove_dir_if_exists(&destination_dir)?;
         copy_dir(&tables_dir, &destination_dir).with_context(|| {
             format!("failed to copy the tables to {}", destination_dir.display())

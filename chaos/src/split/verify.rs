@@ -3,7 +3,7 @@
 
 use super::objects::{BUCKET, SyntheticObjects, etag, object_key};
 use crate::checks::Violation;
-use crate::cluster::{Cluster, KEYS};
+use crate::cluster::{Cluster, ROOT_CREDENTIALS};
 use anyhow::{Context, Result, bail};
 use std::collections::BTreeMap;
 use tenfour_client::S3;
@@ -18,7 +18,7 @@ const HEAD_SAMPLE_COUNT: u64 = 1000;
 /// Number of prefixes to check with LIST. Each prefix is a key without its last two digits, so it
 /// covers 100 object numbers.
 const LIST_SAMPLE_COUNT: u64 = 50;
-const NUMBERS_PER_LIST: u64 = 100;
+const OBJECT_NUMBERS_PER_PREFIX: u64 = 100;
 
 /// Returns the number of objects in each group, and any violations.
 pub(super) async fn check(
@@ -35,7 +35,7 @@ pub(super) async fn check(
     );
     let (mut total_listed, mut objects_by_group, mut violations) = (0, BTreeMap::new(), Vec::new());
     for (group, (listed_count, misplaced_key)) in groups.iter().zip(listings_future.await?) {
-        let reported_count = reported_object_count(metadata, *group, objects).await?;
+        let reported_count = usage_counter_object_count(metadata, *group, objects).await?;
         if reported_count != listed_count {
             let text = format!(
                 "{group} lists {listed_count} synthetic objects, but its usage counter reports {reported_count}"
@@ -74,7 +74,7 @@ async fn count_listed_objects(
     group: MetaGroupId,
     objects: &SyntheticObjects,
 ) -> Result<(u64, Option<String>)> {
-    let (slots, mut marker) = (metadata.config().slots.clone(), None);
+    let (group_by_key_slot, mut marker) = (metadata.config().key_slot_owners.clone(), None);
     let (mut listed_count, mut misplaced_key) = (0, None);
     loop {
         let request = ListRequest {
@@ -91,8 +91,9 @@ async fn count_listed_objects(
         else {
             bail!("unexpected response type from {group} to a list query")
         };
-        let is_misplaced =
-            |key: &&str| slots.get(usize::from(key_slot(objects.bucket, key))) != Some(&group);
+        let is_misplaced = |key: &&str| {
+            group_by_key_slot.get(usize::from(key_slot(objects.bucket, key))) != Some(&group)
+        };
         let first_misplaced = page
             .entries
             .iter()
@@ -111,7 +112,7 @@ async fn count_listed_objects(
     }
 }
 
-async fn reported_object_count(
+async fn usage_counter_object_count(
     metadata: &Metadata,
     group: MetaGroupId,
     objects: &SyntheticObjects,
@@ -133,7 +134,15 @@ async fn verify_sampled_objects(
     let clients: Vec<S3> = cluster
         .http_endpoints
         .iter()
-        .map(|address| S3::new(address, "us-east-1", BUCKET, KEYS.0, KEYS.1))
+        .map(|address| {
+            S3::new(
+                address,
+                "us-east-1",
+                BUCKET,
+                ROOT_CREDENTIALS.0,
+                ROOT_CREDENTIALS.1,
+            )
+        })
         .collect::<Result<_, _>>()?;
     let mut clients = clients.iter().cycle();
     let mut next_client = || clients.next().context("no gateway serves HTTP");
@@ -162,8 +171,8 @@ async fn verify_sampled_objects(
         }
     }
     for number in evenly_spaced_numbers(objects, LIST_SAMPLE_COUNT) {
-        let first_number = number - number % NUMBERS_PER_LIST;
-        let existing_numbers = (first_number..first_number + NUMBERS_PER_LIST)
+        let first_number = number - number % OBJECT_NUMBERS_PER_PREFIX;
+        let existing_numbers = (first_number..first_number + OBJECT_NUMBERS_PER_PREFIX)
             .filter(|number| objects.contains(*number));
         let (expected_keys, mut prefix) = (
             existing_numbers.map(object_key).collect::<Vec<_>>(),

@@ -3,7 +3,7 @@
 
 use proptest::prelude::*;
 use tenfour_chaos::checks::check;
-use tenfour_chaos::checks::health::{self, FailureTolerance, Sample};
+use tenfour_chaos::checks::health::{self, FailureTolerance, HealthSample};
 use tenfour_chaos::checks::register::{self, Verdict};
 use tenfour_chaos::faults::InjectedFault;
 use tenfour_chaos::load::history::{
@@ -29,7 +29,7 @@ fn record(key: &str, (start_us, end_us): (u64, u64), action: Action, outcome: Ou
     }
 }
 
-fn value(number: u32) -> Value {
+fn numbered_value(number: u32) -> Value {
     Value::new(1, number, 100)
 }
 
@@ -38,7 +38,7 @@ fn put_if(number: u32, condition: Condition, interval: (u64, u64), outcome: Outc
         "k",
         interval,
         Action::Put {
-            value: value(number),
+            value: numbered_value(number),
             condition,
             parts: false,
         },
@@ -67,19 +67,19 @@ fn get(observed_version: Option<u32>, interval: (u64, u64)) -> Record {
         "k",
         interval,
         Action::Get,
-        Outcome::Observed(observed_version.map(value)),
+        Outcome::Observed(observed_version.map(numbered_value)),
     )
 }
 
 fn list(entries: &[(&str, u32)], interval: (u64, u64)) -> Record {
     let entries = entries
         .iter()
-        .map(|(key, number)| ((*key).to_owned(), value(*number)))
+        .map(|(key, number)| ((*key).to_owned(), numbered_value(*number)))
         .collect();
     record("", interval, Action::List, Outcome::Listed(entries))
 }
 
-fn violations(history: &[Record]) -> Vec<String> {
+fn violation_messages(history: &[Record]) -> Vec<String> {
     check(history)
         .into_iter()
         .map(|violation| format!("{} {}", violation.invariant, violation.text))
@@ -88,12 +88,12 @@ fn violations(history: &[Record]) -> Vec<String> {
 
 #[track_caller]
 fn assert_accepted(history: &[Record]) {
-    assert_eq!(violations(history), [""; 0]);
+    assert_eq!(violation_messages(history), [""; 0]);
 }
 
 #[track_caller]
-fn assert_caught(history: &[Record], expected_message: &str) {
-    let actual_violations = violations(history);
+fn assert_single_violation(history: &[Record], expected_message: &str) {
+    let actual_violations = violation_messages(history);
     assert!(
         actual_violations.len() == 1 && actual_violations[0].contains(expected_message),
         "got {actual_violations:?}, expected {expected_message:?}"
@@ -102,7 +102,7 @@ fn assert_caught(history: &[Record], expected_message: &str) {
 
 #[test]
 fn stale_read_is_caught() {
-    assert_caught(
+    assert_single_violation(
         &[put(1, (0, 10)), put(2, (20, 30)), get(Some(1), (40, 50))],
         "not linearizable at GET",
     );
@@ -117,7 +117,7 @@ fn non_monotonic_read_is_caught() {
         get(Some(2), (30, 40)),
         get(Some(1), (50, 60)),
     ];
-    assert_caught(&history, "not linearizable at GET");
+    assert_single_violation(&history, "not linearizable at GET");
     assert_accepted(&[
         put(1, (0, 10)),
         put(2, (20, 100)),
@@ -128,11 +128,11 @@ fn non_monotonic_read_is_caught() {
 
 #[test]
 fn lost_acknowledged_write_is_caught() {
-    assert_caught(
+    assert_single_violation(
         &[put(1, (0, 10)), get(None, (20, 30))],
         "not linearizable at GET",
     );
-    assert_caught(
+    assert_single_violation(
         &[
             put(1, (0, 10)),
             put_with_unknown_outcome(2, (20, 30)),
@@ -144,14 +144,15 @@ fn lost_acknowledged_write_is_caught() {
 
 #[test]
 fn lost_update_is_caught() {
-    let put_if_match =
-        |number, interval, outcome| put_if(number, Condition::Is(value(1)), interval, outcome);
+    let put_if_match = |number, interval, outcome| {
+        put_if(number, Condition::Is(numbered_value(1)), interval, outcome)
+    };
     let history = [
         put(1, (0, 10)),
         put_if_match(2, (20, 40), Outcome::Done),
         put_if_match(3, (25, 45), Outcome::Done),
     ];
-    assert_caught(&history, "not linearizable at PUT if-match");
+    assert_single_violation(&history, "not linearizable at PUT if-match");
     assert_accepted(&[
         put(1, (0, 10)),
         put_if_match(2, (20, 40), Outcome::Done),
@@ -159,11 +160,11 @@ fn lost_update_is_caught() {
     ]);
     let put_if_absent =
         |number, interval| put_if(number, Condition::Absent, interval, Outcome::Done);
-    assert_caught(
+    assert_single_violation(
         &[put_if_absent(1, (0, 10)), put_if_absent(2, (5, 15))],
         "not linearizable at PUT if-none-match",
     );
-    assert_caught(
+    assert_single_violation(
         &[put_if_match(2, (0, 10), Outcome::Done)],
         "not linearizable at PUT if-match",
     );
@@ -172,12 +173,12 @@ fn lost_update_is_caught() {
 #[test]
 fn spurious_precondition_failure_is_caught() {
     let rejected_put = |interval| put_if(2, Condition::Absent, interval, Outcome::Rejected);
-    assert_caught(
+    assert_single_violation(
         &[rejected_put((0, 10))],
         "not linearizable at PUT if-none-match",
     );
     assert_accepted(&[put_with_unknown_outcome(1, (0, 5)), rejected_put((10, 20))]);
-    assert_caught(
+    assert_single_violation(
         &[
             put(1, (0, 10)),
             delete((20, 30), Outcome::Done),
@@ -189,7 +190,7 @@ fn spurious_precondition_failure_is_caught() {
 
 #[test]
 fn resurrected_object_is_caught() {
-    assert_caught(
+    assert_single_violation(
         &[
             put(1, (0, 10)),
             delete((20, 30), Outcome::Done),
@@ -209,7 +210,7 @@ fn resurrected_object_is_caught() {
         get(None, (40, 50)),
         get(Some(1), (60, 70)),
     ];
-    assert_caught(&history, "not linearizable at GET");
+    assert_single_violation(&history, "not linearizable at GET");
 }
 
 #[test]
@@ -226,8 +227,8 @@ fn write_with_unknown_outcome_applies_at_most_once() {
         put(2, (40, 50)),
         get(Some(1), (60, 70)),
     ];
-    assert_caught(&history, "not linearizable at GET");
-    assert_caught(
+    assert_single_violation(&history, "not linearizable at GET");
+    assert_single_violation(
         &[get(Some(1), (0, 10)), put_with_unknown_outcome(1, (20, 30))],
         "not linearizable at GET",
     );
@@ -269,7 +270,7 @@ fn violation_is_caught_among_many_unknown_outcomes() {
         get(Some(9001), (end_us + 4, end_us + 5)),
     ];
     history.extend(stale_read_history);
-    assert_caught(&history, "not linearizable at GET");
+    assert_single_violation(&history, "not linearizable at GET");
 }
 
 #[test]
@@ -281,7 +282,7 @@ fn failed_write_that_becomes_visible_is_caught() {
         Outcome::Failed("refused".to_owned()),
     );
     assert_accepted(&[failed_put.clone(), get(None, (20, 30))]);
-    assert_caught(
+    assert_single_violation(
         &[failed_put, get(Some(1), (20, 30))],
         "not linearizable at GET",
     );
@@ -295,7 +296,7 @@ fn wrong_bytes_are_caught() {
         Action::Get,
         Outcome::Wrong("byte 7 differs".to_owned()),
     );
-    assert_caught(
+    assert_single_violation(
         &[put(1, (0, 10)), corrupt_read],
         "I3 GET k through test: byte 7 differs",
     );
@@ -306,7 +307,7 @@ fn listing_must_include_stored_keys() {
     let base_history = [put(1, (0, 10))];
     let history_with = |extra_records: &[Record]| [&base_history[..], extra_records].concat();
     assert_accepted(&history_with(&[list(&[("k", 1)], (20, 30))]));
-    assert_caught(&history_with(&[list(&[], (20, 30))]), "k: is missing");
+    assert_single_violation(&history_with(&[list(&[], (20, 30))]), "k: is missing");
     assert_accepted(&history_with(&[list(&[], (5, 30))]));
     assert_accepted(&history_with(&[
         delete((15, 25), Outcome::Done),
@@ -316,7 +317,7 @@ fn listing_must_include_stored_keys() {
         delete((11, 12), unknown_outcome()),
         list(&[], (20, 30)),
     ]));
-    assert_caught(
+    assert_single_violation(
         &history_with(&[delete((31, 40), Outcome::Done), list(&[], (20, 30))]),
         "k: is missing",
     );
@@ -325,19 +326,19 @@ fn listing_must_include_stored_keys() {
 #[test]
 fn listing_must_not_include_stale_entries() {
     let put_then_delete = [put(1, (0, 10)), delete((12, 15), Outcome::Done)];
-    assert_caught(
+    assert_single_violation(
         &[&put_then_delete[..], &[list(&[("k", 1)], (20, 30))]].concat(),
         "had been deleted",
     );
     assert_accepted(&[&put_then_delete[..], &[list(&[("k", 1)], (14, 30))]].concat());
     let two_puts = [put(1, (0, 10)), put(2, (12, 15))];
-    assert_caught(
+    assert_single_violation(
         &[&two_puts[..], &[list(&[("k", 1)], (20, 30))]].concat(),
         "had been replaced",
     );
     assert_accepted(&[&two_puts[..], &[list(&[("k", 2)], (20, 30))]].concat());
-    assert_caught(&[list(&[("ghost", 1)], (20, 30))], "was never stored");
-    assert_caught(
+    assert_single_violation(&[list(&[("ghost", 1)], (20, 30))], "was never stored");
+    assert_single_violation(
         &[put(1, (0, 10)), list(&[("k", 1), ("k", 1)], (20, 30))],
         "listed twice",
     );
@@ -350,7 +351,7 @@ fn listing_must_not_include_stale_entries() {
 
 fn put_version(number: u32, interval: (u64, u64)) -> Record {
     let action = Action::Put {
-        value: value(number),
+        value: numbered_value(number),
         condition: Condition::None,
         parts: false,
     };
@@ -383,7 +384,7 @@ fn get_latest_version(observed_version: Option<u32>, interval: (u64, u64)) -> Re
         "version/0",
         interval,
         Action::Get,
-        Outcome::Observed(observed_version.map(value)),
+        Outcome::Observed(observed_version.map(numbered_value)),
     )
 }
 
@@ -392,7 +393,7 @@ fn removing_latest_version_exposes_previous_version() {
     let base_history = [
         put_version(1, (0, 10)),
         put_version(2, (20, 30)),
-        remove_version(value(2), (40, 50), Outcome::Done),
+        remove_version(numbered_value(2), (40, 50), Outcome::Done),
     ];
     let history_with_read = |observed_version, interval| {
         [
@@ -403,11 +404,11 @@ fn removing_latest_version_exposes_previous_version() {
     };
     assert_accepted(&history_with_read(Some(1), (60, 70)));
     assert_accepted(&history_with_read(Some(2), (45, 70)));
-    assert_caught(
+    assert_single_violation(
         &history_with_read(Some(2), (60, 70)),
         "not linearizable at GET",
     );
-    assert_caught(
+    assert_single_violation(
         &history_with_read(None, (60, 70)),
         "not linearizable at GET",
     );
@@ -417,7 +418,7 @@ fn removing_latest_version_exposes_previous_version() {
         put_version(1, (0, 10)),
         put_version(2, (0, 10)),
         put_version(3, (20, 30)),
-        remove_version(value(3), (40, 50), Outcome::Done),
+        remove_version(numbered_value(3), (40, 50), Outcome::Done),
     ];
     for observed_version in [1, 2] {
         assert_accepted(
@@ -428,7 +429,7 @@ fn removing_latest_version_exposes_previous_version() {
             .concat(),
         );
     }
-    assert_caught(
+    assert_single_violation(
         &[
             &history[..],
             &[
@@ -447,10 +448,10 @@ fn lost_delete_marker_is_caught() {
         put_version(1, (0, 10)),
         put_delete_marker(2, (20, 30)),
         put_version(3, (40, 50)),
-        remove_version(value(3), (60, 70), Outcome::Done),
+        remove_version(numbered_value(3), (60, 70), Outcome::Done),
     ];
     assert_accepted(&[&base_history[..], &[get_latest_version(None, (80, 90))]].concat());
-    assert_caught(
+    assert_single_violation(
         &[&base_history[..], &[get_latest_version(Some(1), (80, 90))]].concat(),
         "not linearizable at GET",
     );
@@ -464,7 +465,7 @@ fn lost_delete_marker_is_caught() {
         )
     };
     assert_accepted(&[&base_history[..], &[head_version(Some(marker), (80, 90))]].concat());
-    assert_caught(
+    assert_single_violation(
         &[&base_history[..], &[head_version(None, (80, 90))]].concat(),
         "not linearizable at HEAD",
     );
@@ -484,8 +485,8 @@ fn version_persists_until_removed() {
         record(
             "version/0",
             interval,
-            Action::GetVersion(value(1)),
-            Outcome::Observed(observed_version.map(value)),
+            Action::GetVersion(numbered_value(1)),
+            Outcome::Observed(observed_version.map(numbered_value)),
         )
     };
     let base_history = [
@@ -494,23 +495,27 @@ fn version_persists_until_removed() {
         put_delete_marker(3, (40, 50)),
     ];
     assert_accepted(&[&base_history[..], &[get_version(Some(1), (60, 70))]].concat());
-    assert_caught(
+    assert_single_violation(
         &[&base_history[..], &[get_version(None, (60, 70))]].concat(),
         "not linearizable at GET",
     );
     let history_with_removal = [
         &base_history[..],
-        &[remove_version(value(1), (60, 70), Outcome::Done)],
+        &[remove_version(numbered_value(1), (60, 70), Outcome::Done)],
     ]
     .concat();
     assert_accepted(&[&history_with_removal[..], &[get_version(None, (80, 90))]].concat());
-    assert_caught(
+    assert_single_violation(
         &[&history_with_removal[..], &[get_version(Some(1), (80, 90))]].concat(),
         "not linearizable at GET",
     );
     let history_with_unknown_removal = [
         &base_history[..],
-        &[remove_version(value(1), (60, 70), unknown_outcome())],
+        &[remove_version(
+            numbered_value(1),
+            (60, 70),
+            unknown_outcome(),
+        )],
     ]
     .concat();
     assert_accepted(
@@ -529,7 +534,7 @@ fn version_persists_until_removed() {
 fn removal_of_locked_version_is_caught() {
     let put_record = |key| {
         let action = Action::Put {
-            value: value(1),
+            value: numbered_value(1),
             condition: Condition::None,
             parts: false,
         };
@@ -542,7 +547,7 @@ fn removal_of_locked_version_is_caught() {
                 key,
                 (20, 30),
                 Action::RemoveVersion {
-                    version: value(1),
+                    version: numbered_value(1),
                     bypass: bypass_governance,
                 },
                 outcome,
@@ -550,7 +555,7 @@ fn removal_of_locked_version_is_caught() {
         ]
     };
     for key in ["held/0", "governed/0", "compliant/0"] {
-        assert_caught(
+        assert_single_violation(
             &removal_history(key, false, Outcome::Done),
             "removed a locked version",
         );
@@ -558,11 +563,11 @@ fn removal_of_locked_version_is_caught() {
         let missing_version_read = record(
             key,
             (40, 50),
-            Action::GetVersion(value(1)),
+            Action::GetVersion(numbered_value(1)),
             Outcome::Observed(None),
         );
         // A removal that the lock forbids must not take effect, even if its outcome is unknown.
-        assert_caught(
+        assert_single_violation(
             &[
                 &removal_history(key, false, unknown_outcome())[..],
                 &[missing_version_read],
@@ -571,16 +576,16 @@ fn removal_of_locked_version_is_caught() {
             "not linearizable at GET",
         );
     }
-    assert_caught(
+    assert_single_violation(
         &removal_history("held/0", true, Outcome::Done),
         "removed a locked version",
     );
-    assert_caught(
+    assert_single_violation(
         &removal_history("compliant/0", true, Outcome::Done),
         "removed a locked version",
     );
     assert_accepted(&removal_history("governed/0", true, Outcome::Done));
-    assert_caught(
+    assert_single_violation(
         &removal_history("version/0", false, Outcome::Rejected),
         "the version is not locked",
     );
@@ -592,9 +597,9 @@ fn version_listing_must_be_complete() {
         put_version(1, (0, 10)),
         put_delete_marker(2, (20, 30)),
         put_version(3, (40, 50)),
-        remove_version(value(1), (60, 70), Outcome::Done),
+        remove_version(numbered_value(1), (60, 70), Outcome::Done),
     ];
-    let (marker, newest_version) = (Value::marker(1, 2), value(3));
+    let (marker, newest_version) = (Value::marker(1, 2), numbered_value(3));
     let history_with = |entries: &[(Value, bool)], interval| {
         let entries = entries.iter().map(|(version, is_latest)| ListedVersion {
             key: "version/0".to_owned(),
@@ -614,34 +619,50 @@ fn version_listing_must_be_complete() {
         (80, 90),
     ));
     assert_accepted(&history_with(
-        &[(newest_version, true), (value(1), false), (marker, false)],
+        &[
+            (newest_version, true),
+            (numbered_value(1), false),
+            (marker, false),
+        ],
         (65, 90),
     ));
-    assert_caught(
+    assert_single_violation(
         &history_with(&[(newest_version, true)], (80, 90)),
         "is missing",
     );
-    assert_caught(
+    assert_single_violation(
         &history_with(
-            &[(newest_version, true), (value(1), false), (marker, false)],
+            &[
+                (newest_version, true),
+                (numbered_value(1), false),
+                (marker, false),
+            ],
             (80, 90),
         ),
         "had been removed",
     );
-    assert_caught(
+    assert_single_violation(
         &history_with(&[(newest_version, false), (marker, true)], (80, 90)),
         "had been superseded",
     );
-    assert_caught(
+    assert_single_violation(
         &history_with(
-            &[(value(1), false), (newest_version, true), (marker, false)],
+            &[
+                (numbered_value(1), false),
+                (newest_version, true),
+                (marker, false),
+            ],
             (55, 90),
         ),
         "which is newer",
     );
-    assert_caught(
+    assert_single_violation(
         &history_with(
-            &[(newest_version, true), (marker, false), (value(9), false)],
+            &[
+                (newest_version, true),
+                (marker, false),
+                (numbered_value(9), false),
+            ],
             (80, 90),
         ),
         "was never added",
@@ -656,8 +677,8 @@ fn version_listing_must_be_complete() {
         [&base_history[..], &[listing]].concat()
     };
     assert_accepted(&history_with_latest_listing(&[("version/0", 3)]));
-    assert_caught(&history_with_latest_listing(&[]), "is missing");
-    assert_caught(
+    assert_single_violation(&history_with_latest_listing(&[]), "is missing");
+    assert_single_violation(
         &history_with_latest_listing(&[("version/0", 1)]),
         "had been removed",
     );
@@ -669,7 +690,7 @@ fn object_may_expire_only_after_its_earliest_expiry_time() {
         record(
             "k",
             (earliest_time, earliest_time),
-            Action::Expire(value(number)),
+            Action::Expire(numbered_value(number)),
             unknown_outcome(),
         )
     };
@@ -683,12 +704,12 @@ fn object_may_expire_only_after_its_earliest_expiry_time() {
         [&base_history[..], &[get(observed_version, interval)]].concat()
     };
     assert_accepted(&history_with_get(Some(2), (110, 120)));
-    assert_caught(
+    assert_single_violation(
         &history_with_get(None, (110, 120)),
         "not linearizable at GET",
     );
     assert_accepted(&history_with_get(None, (200, 210)));
-    assert_caught(
+    assert_single_violation(
         &[&base_history[..], &[list(&[], (110, 120))]].concat(),
         "k: is missing",
     );
@@ -696,7 +717,7 @@ fn object_may_expire_only_after_its_earliest_expiry_time() {
 }
 
 #[test]
-fn guest_is_served_only_while_allowed() {
+fn guest_requests_succeed_only_while_guest_is_enabled() {
     let permission_change =
         |action, interval, outcome| record("guest-1", interval, action, outcome);
     let history = [
@@ -712,12 +733,12 @@ fn guest_is_served_only_while_allowed() {
         .concat()
     };
     assert_accepted(&history_with_request((20, 30), Outcome::Done));
-    assert_caught(
+    assert_single_violation(
         &history_with_request((20, 30), Outcome::Rejected),
         "I12 guest-1: GET by guest through test was denied",
     );
     assert_accepted(&history_with_request((120, 130), Outcome::Rejected));
-    assert_caught(
+    assert_single_violation(
         &history_with_request((120, 130), Outcome::Done),
         "succeeded, although it had been forbidden",
     );
@@ -775,25 +796,25 @@ fn visitor_access_follows_bucket_policy() {
         (20, 30),
         Outcome::Rejected,
     ));
-    assert_caught(
+    assert_single_violation(
         &history_with_request(write_operation, (20, 30), Outcome::Done),
         "PUT by visitor through test succeeded",
     );
-    assert_caught(
+    assert_single_violation(
         &history_with_request(VisitorOperation::Read(1), (20, 30), Outcome::Done),
         "GET by visitor through test succeeded",
     );
-    assert_caught(
+    assert_single_violation(
         &history_with_request(read_operation, (20, 30), Outcome::Rejected),
         "was denied, although it had been allowed",
     );
     // A request that overlaps a policy change is still checked if the old and new policies both
     // allow it or both deny it.
-    assert_caught(
+    assert_single_violation(
         &history_with_request(read_operation, (95, 105), Outcome::Rejected),
         "was denied, although it had been allowed",
     );
-    assert_caught(
+    assert_single_violation(
         &history_with_request(VisitorOperation::Write(0), (95, 205), Outcome::Done),
         "succeeded, although it had been forbidden",
     );
@@ -818,7 +839,7 @@ fn visitor_access_follows_bucket_policy() {
         (300, 310),
         Outcome::Rejected,
     ));
-    assert_caught(
+    assert_single_violation(
         &history_with_request(VisitorOperation::Write(0), (300, 310), Outcome::Done),
         "succeeded, although it had been forbidden",
     );
@@ -844,17 +865,17 @@ fn history_file_round_trips() {
 /// - the delay until the request takes effect;
 /// - the delay from then until the response;
 /// - the response mode: below 3, the response to a write is lost.
-type Step = (u8, u64, u64, u64, u8);
+type ClientStep = (u8, u64, u64, u64, u8);
 
 /// Generates the history of a linearizable register. Each operation takes effect at one instant
 /// within its interval. An operation whose response is lost may instead take effect late, or never.
 ///
 /// Operation types: 0 and 1 are PUT, 2 is PUT if-none-match, 3 is PUT if-match, 4 is DELETE, and
 /// the rest are GET.
-fn simulate_register(clients: &[Vec<Step>]) -> Vec<Record> {
+fn simulate_register(steps_by_client: &[Vec<ClientStep>]) -> Vec<Record> {
     let mut operations = Vec::new();
     let mut value_number = 0;
-    for steps in clients {
+    for steps in steps_by_client {
         let mut client_time_us = 0;
         for &(kind, pause, delay_until_effect, delay_until_response, response_mode) in steps {
             value_number += 1;
@@ -887,7 +908,7 @@ fn simulate_register(clients: &[Vec<Step>]) -> Vec<Record> {
     for (effect_time, number, kind, interval, is_response_lost) in operations {
         let condition = match kind {
             2 => Condition::Absent,
-            3 => Condition::Is(value(last_written_number)),
+            3 => Condition::Is(numbered_value(last_written_number)),
             _ => Condition::None,
         };
         let condition_holds = match condition {
@@ -911,7 +932,7 @@ fn simulate_register(clients: &[Vec<Step>]) -> Vec<Record> {
             )),
         }
         if effect_time.is_some() && condition_holds && kind < 5 {
-            register_value = (kind != 4).then(|| value(number));
+            register_value = (kind != 4).then(|| numbered_value(number));
             last_written_number = number;
         }
     }
@@ -923,10 +944,10 @@ fn simulate_register(clients: &[Vec<Step>]) -> Vec<Record> {
 ///
 /// Operation types: 0 and 1 are PUT, 2 adds a delete marker, 3 to 5 remove a version, and the rest
 /// are GET.
-fn simulate_versioned_key(clients: &[Vec<Step>]) -> Vec<Record> {
+fn simulate_versioned_key(steps_by_client: &[Vec<ClientStep>]) -> Vec<Record> {
     let mut operations = Vec::new();
     let mut value_number = 0;
-    for steps in clients {
+    for steps in steps_by_client {
         let mut client_time_us = 0;
         for &(kind, pause, delay_until_effect, delay_until_response, response_mode) in steps {
             value_number += 1;
@@ -965,9 +986,9 @@ fn simulate_versioned_key(clients: &[Vec<Step>]) -> Vec<Record> {
             .collect();
         let (added_version, action) = match kind {
             0..=1 => (
-                Some(value(number)),
+                Some(numbered_value(number)),
                 Action::Put {
-                    value: value(number),
+                    value: numbered_value(number),
                     condition: Condition::None,
                     parts: false,
                 },
@@ -1018,7 +1039,7 @@ fn simulate_versioned_key(clients: &[Vec<Step>]) -> Vec<Record> {
     history
 }
 
-fn client_steps_strategy() -> impl Strategy<Value = Vec<Vec<Step>>> {
+fn client_steps_strategy() -> impl Strategy<Value = Vec<Vec<ClientStep>>> {
     let step = (0..9u8, 0..8u64, 0..12u64, 0..12u64, 0..20u8);
     prop::collection::vec(prop::collection::vec(step, 1..16), 1..6)
 }
@@ -1035,7 +1056,7 @@ proptest! {
 
     #[test]
     fn correct_versioned_history_is_accepted(clients in client_steps_strategy()) {
-        prop_assert_eq!(violations(&simulate_versioned_key(&clients)), [""; 0]);
+        prop_assert_eq!(violation_messages(&simulate_versioned_key(&clients)), [""; 0]);
     }
 
     #[test]
@@ -1063,21 +1084,21 @@ proptest! {
 
 const MICROS_PER_SECOND: u64 = 1_000_000;
 
-fn tolerance(nodes: usize, disks: usize, replicas: usize) -> FailureTolerance {
+fn tolerance(nodes: usize, disks: usize, metadata_replicas: usize) -> FailureTolerance {
     FailureTolerance {
         nodes: Some(nodes),
         disks: Some(disks),
-        replicas: Some(replicas),
+        replicas: Some(metadata_replicas),
     }
 }
 
 /// Builds one health sample per second, each with status `ok` and the next claimed tolerance. The
 /// cluster can actually tolerate the loss of three nodes or three disks, and of no metadata
 /// replica.
-fn samples(claims: &[FailureTolerance]) -> Vec<Sample> {
+fn samples(claims: &[FailureTolerance]) -> Vec<HealthSample> {
     let to_sample = |(second, claim): (u64, &FailureTolerance)| {
         let start_us = second * MICROS_PER_SECOND;
-        Sample {
+        HealthSample {
             started_us: start_us,
             ended_us: start_us + 1,
             is_ok: true,
@@ -1203,25 +1224,26 @@ fn only_persistent_overstated_tolerance_is_a_violation() {
 #[test]
 fn healthy_status_during_write_outage_is_a_violation() {
     let interval_at = |second: u64| (second * MICROS_PER_SECOND, second * MICROS_PER_SECOND + 10);
-    let failed_puts = |seconds: u64| {
+    let unanswered_puts = |seconds: u64| {
         (1..=seconds)
             .map(|second| put_with_unknown_outcome(1, interval_at(second)))
             .collect::<Vec<_>>()
     };
     let ok_samples = samples(&[tolerance(3, 3, 0); 20]);
-    let violation_count = |samples: &[Sample], history: &[Record], faults: &[InjectedFault]| {
-        health::check(samples, history, faults).len()
-    };
-    assert_eq!(violation_count(&ok_samples, &failed_puts(15), &[]), 1);
+    let violation_count =
+        |samples: &[HealthSample], history: &[Record], faults: &[InjectedFault]| {
+            health::check(samples, history, faults).len()
+        };
+    assert_eq!(violation_count(&ok_samples, &unanswered_puts(15), &[]), 1);
     assert_eq!(
-        violation_count(&ok_samples, &failed_puts(5), &[]),
+        violation_count(&ok_samples, &unanswered_puts(5), &[]),
         0,
         "a short outage should not be a violation"
     );
     assert_eq!(
         violation_count(
             &ok_samples,
-            &[failed_puts(15), vec![put(2, interval_at(8))]].concat(),
+            &[unanswered_puts(15), vec![put(2, interval_at(8))]].concat(),
             &[]
         ),
         0,
@@ -1230,7 +1252,7 @@ fn healthy_status_during_write_outage_is_a_violation() {
     let mut samples_with_one_unhealthy = ok_samples.clone();
     samples_with_one_unhealthy[8].is_ok = false;
     assert_eq!(
-        violation_count(&samples_with_one_unhealthy, &failed_puts(15), &[]),
+        violation_count(&samples_with_one_unhealthy, &unanswered_puts(15), &[]),
         0
     );
     let fault = |kind, victim: &str| InjectedFault {
@@ -1244,7 +1266,7 @@ fn healthy_status_during_write_outage_is_a_violation() {
     assert_eq!(
         violation_count(
             &ok_samples,
-            &failed_puts(15),
+            &unanswered_puts(15),
             &[fault(FaultKind::KillGateway, "test")]
         ),
         0,
@@ -1253,7 +1275,7 @@ fn healthy_status_during_write_outage_is_a_violation() {
     assert_eq!(
         violation_count(
             &ok_samples,
-            &failed_puts(15),
+            &unanswered_puts(15),
             &[fault(FaultKind::KillMany, "node-01")]
         ),
         1,

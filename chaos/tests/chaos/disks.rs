@@ -10,7 +10,9 @@ use tenfour_erasure::{block_sums, crc64};
 use tenfour_node::disk::{AlignedBuffer, RealDisk};
 use tenfour_node::store::{DiskSettings, DiskStore, VerifiedRecord};
 use tenfour_placement::{ClusterMap, DiskState, Node, NodeState, plan};
-use tenfour_types::record::{ShardHeader, TABLE_OFFSET, header_bytes, record_bytes, shard_digest};
+use tenfour_types::record::{
+    ShardHeader, TABLE_OFFSET, payload_offset_bytes, record_bytes, shard_digest,
+};
 use tenfour_types::{
     ClusterId, Digest, DiskId, Epoch, LeaseId, MetaGroupId, NodeId, PlacementGroupId, ShardIndex,
     StripeId, StripeRow,
@@ -31,7 +33,7 @@ fn payload(index: ShardIndex) -> Vec<u8> {
     vec![index.get() as u8 + 1; PAYLOAD_BYTES]
 }
 
-fn digest(stripe: StripeId, index: ShardIndex) -> Digest {
+fn expected_digest(stripe: StripeId, index: ShardIndex) -> Digest {
     shard_digest(
         stripe,
         index,
@@ -60,9 +62,9 @@ fn cluster_map() -> ClusterMap {
     map
 }
 
-fn row(map: &ClusterMap, counter: u64) -> StripeRow {
+fn stripe_row(map: &ClusterMap, counter: u64) -> StripeRow {
     let digests: Vec<Digest> = ShardIndex::all()
-        .map(|index| digest(stripe(counter), index))
+        .map(|index| expected_digest(stripe(counter), index))
         .collect();
     StripeRow {
         id: stripe(counter),
@@ -94,7 +96,7 @@ fn store_shards(cluster_dir: &Path, map: &ClusterMap, stripe_ids: &[StripeId]) {
         let disk = RealDisk::open_buffered(&dir).unwrap();
         let disk_store = DiskStore::create(disk, settings, Arc::new(|_| {})).unwrap();
         for stripe in stripe_ids {
-            let (payload, payload_start) = (payload(index), header_bytes(PAYLOAD_BYTES));
+            let (payload, payload_offset) = (payload(index), payload_offset_bytes(PAYLOAD_BYTES));
             let mut record_buffer = AlignedBuffer::zeroed(record_bytes(PAYLOAD_BYTES));
             let header = ShardHeader {
                 stripe: *stripe,
@@ -102,15 +104,15 @@ fn store_shards(cluster_dir: &Path, map: &ClusterMap, stripe_ids: &[StripeId]) {
                 payload_bytes: PAYLOAD_BYTES as u32,
                 epoch: Epoch(1),
                 disk: disk_id,
-                digest: digest(*stripe, index),
+                digest: expected_digest(*stripe, index),
             };
             assert!(header.write(
                 &block_sums(&payload),
                 crc64,
-                &mut record_buffer[..payload_start]
+                &mut record_buffer[..payload_offset]
             ));
-            record_buffer[payload_start..payload_start + PAYLOAD_BYTES].copy_from_slice(&payload);
-            let record = VerifiedRecord::verify(record_buffer, payload_start + PAYLOAD_BYTES)
+            record_buffer[payload_offset..payload_offset + PAYLOAD_BYTES].copy_from_slice(&payload);
+            let record = VerifiedRecord::verify(record_buffer, payload_offset + PAYLOAD_BYTES)
                 .ok()
                 .unwrap();
             let (sender, receiver) = channel();
@@ -134,12 +136,12 @@ fn reports_intact_damaged_missing_and_orphaned_shards() {
         map: map.clone(),
         rows,
     };
-    let full_table = table_with(vec![row(&map, 1), row(&map, 2)]);
+    let full_table = table_with(vec![stripe_row(&map, 1), stripe_row(&map, 2)]);
     let report = compare_disks(dir.path(), &full_table).unwrap();
     assert_eq!(
         (
             report.stripe_count,
-            report.intact_stripes,
+            report.intact_stripe_count,
             report.orphan_count
         ),
         (2, 2, 0),
@@ -147,28 +149,32 @@ fn reports_intact_damaged_missing_and_orphaned_shards() {
     );
     assert!(report.violations(true).is_empty());
 
-    let report = compare_disks(dir.path(), &table_with(vec![row(&map, 1)])).unwrap();
-    assert_eq!((report.intact_stripes, report.orphan_count), (1, 14));
+    let report = compare_disks(dir.path(), &table_with(vec![stripe_row(&map, 1)])).unwrap();
+    assert_eq!((report.intact_stripe_count, report.orphan_count), (1, 14));
     assert!(report.violations(false).is_empty() && report.violations(true).len() == 1);
 
     let report = compare_disks(
         dir.path(),
-        &table_with(vec![row(&map, 1), row(&map, 2), row(&map, 3)]),
+        &table_with(vec![
+            stripe_row(&map, 1),
+            stripe_row(&map, 2),
+            stripe_row(&map, 3),
+        ]),
     )
     .unwrap();
-    assert_eq!((report.stripe_count, report.intact_stripes), (3, 2));
+    assert_eq!((report.stripe_count, report.intact_stripe_count), (3, 2));
     assert_eq!(report.violations(true).len(), 1);
 
     // Flip a bit in the last byte of the first shard on one disk.
     let segment_path = dir.path().join("node-05/target/segment-00000000");
     let mut bytes = std::fs::read(&segment_path).unwrap();
-    bytes[8192 + header_bytes(PAYLOAD_BYTES) + PAYLOAD_BYTES - 1] ^= 1;
+    bytes[8192 + payload_offset_bytes(PAYLOAD_BYTES) + PAYLOAD_BYTES - 1] ^= 1;
     std::fs::write(&segment_path, bytes).unwrap();
     let report = compare_disks(dir.path(), &full_table).unwrap();
     assert_eq!(
         (
             report.stripe_count,
-            report.intact_stripes,
+            report.intact_stripe_count,
             report.shard_problems.len()
         ),
         (2, 1, 1),
@@ -182,7 +188,7 @@ fn reports_intact_damaged_missing_and_orphaned_shards() {
 }
 
 #[test]
-fn damage_affects_only_its_record_and_lost_disks_have_no_orphans() {
+fn damage_is_limited_to_one_record_and_poisoned_disks_have_no_orphans() {
     let (dir, mut map) = (tempfile::tempdir().unwrap(), cluster_map());
     store_shards(dir.path(), &map, &[stripe(1), stripe(2)]);
     // Copy the second record's header into the first record's payload. The checker must not mistake
@@ -203,7 +209,7 @@ fn damage_affects_only_its_record_and_lost_disks_have_no_orphans() {
     let mut bytes = std::fs::read(&segment_path).unwrap();
     bytes[8192 + TABLE_OFFSET] ^= 1;
     std::fs::write(&segment_path, bytes).unwrap();
-    let rows = vec![row(&map, 1), row(&map, 2)];
+    let rows = vec![stripe_row(&map, 1), stripe_row(&map, 2)];
     let report = compare_disks(
         dir.path(),
         &StripeTable {
@@ -213,7 +219,7 @@ fn damage_affects_only_its_record_and_lost_disks_have_no_orphans() {
     )
     .unwrap();
     assert_eq!(
-        (report.intact_stripes, report.shard_problems.len()),
+        (report.intact_stripe_count, report.shard_problems.len()),
         (1, 2),
         "{report:?}"
     );

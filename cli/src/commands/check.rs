@@ -36,14 +36,14 @@ pub async fn run(session: &Session, required: RequiredTolerance) -> Result<()> {
     let outcome = collect_health(session)
         .await
         .and_then(|health| evaluate(&health, required));
-    let (line, result) = describe(&outcome);
+    let (line, json_result) = format_outcome(&outcome);
     session.print(line);
-    session.set_result(result);
+    session.set_result(json_result);
     outcome.map(drop).map_err(|_| CheckFailed.into())
 }
 
 /// Formats a check's outcome as an output line and as JSON.
-pub fn describe(outcome: &Result<String>) -> (String, Value) {
+pub fn format_outcome(outcome: &Result<String>) -> (String, Value) {
     let (label, text) = match outcome {
         Ok(summary) => ("OK", summary.clone()),
         Err(reason) => ("FAILED", format!("{reason:#}")),
@@ -55,7 +55,7 @@ pub fn describe(outcome: &Result<String>) -> (String, Value) {
 }
 
 async fn collect_health(session: &Session) -> Result<Health> {
-    let section = session.cluster_section()?;
+    let cluster_config = session.cluster_section()?;
     let timeout = CHECK_TIMEOUT.scaled();
     let collect_future = async {
         anyhow::Ok(Health::collect(&session.metadata().await?, TimeBudget::for_check()).await?)
@@ -63,11 +63,15 @@ async fn collect_health(session: &Session) -> Result<Health> {
     tokio::time::timeout(timeout, collect_future)
         .await
         .map_err(|_| {
-            let peers: Vec<String> = section.metadata.iter().map(ToString::to_string).collect();
+            let replica_addresses: Vec<String> = cluster_config
+                .metadata
+                .iter()
+                .map(ToString::to_string)
+                .collect();
             let timeout_seconds = timeout.as_secs_f32();
             anyhow!(
                 "no majority of the metadata replicas responded within {timeout_seconds:.0} s ({})",
-                peers.join(", ")
+                replica_addresses.join(", ")
             )
         })?
 }
@@ -101,7 +105,10 @@ fn evaluate(health: &Health, required_tolerance: RequiredTolerance) -> Result<St
                  are required"
             ));
         }
-        Some(_) if !health.stripes.is_complete && health.unavailable_groups.is_empty() => {
+        Some(_)
+            if !health.stripes.has_scanned_all_misplaced
+                && health.unavailable_groups.is_empty() =>
+        {
             problems.push(
                 "fault tolerance is unknown: too many misplaced shards to check in time".to_owned(),
             );
@@ -116,7 +123,7 @@ fn evaluate(health: &Health, required_tolerance: RequiredTolerance) -> Result<St
         // The cluster has fewer than three metadata replicas (as on a single host), since all are
         // up and yet none may fail. Accept this unless the check requires tolerance of node
         // failures.
-        Some(0) if required_tolerance.nodes == 0 && health.has_all_replicas() => {}
+        Some(0) if required_tolerance.nodes == 0 && health.are_all_replicas_up_to_date() => {}
         Some(0) => {
             problems
                 .push("the cluster cannot tolerate another metadata replica failure".to_owned());
@@ -134,7 +141,7 @@ fn evaluate(health: &Health, required_tolerance: RequiredTolerance) -> Result<St
     } else if leases(status).all(|gateway| gateway.is_silent()) {
         problems.push("no gateway is responding".to_owned());
     }
-    let failures_suffix = describe_failures(health);
+    let failures_suffix = format_failures_suffix(health);
     if !problems.is_empty() {
         bail!("{}{failures_suffix}", problems.join("; "));
     }
@@ -152,7 +159,7 @@ fn evaluate(health: &Health, required_tolerance: RequiredTolerance) -> Result<St
 
 /// Lists the current failures (down nodes, offline disks, pending rebuilds) as a suffix for the
 /// output line. It is appended whether or not the check passes.
-fn describe_failures(health: &Health) -> String {
+fn format_failures_suffix(health: &Health) -> String {
     let status = &health.status;
     let down_nodes = health
         .effective_map
@@ -229,7 +236,7 @@ mod tests {
         }
     }
 
-    fn metadata_status(responding_count: u64, voter_count: u64) -> MetadataStatus {
+    fn build_metadata_status(responding_count: u64, voter_count: u64) -> MetadataStatus {
         let group = GroupStatus {
             group: MetaGroupId(0),
             leader: Some(1),
@@ -255,8 +262,8 @@ mod tests {
         }
     }
 
-    fn health(status: ClusterStatus) -> Health {
-        Health::new(status, BTreeSet::new(), metadata_status(3, 3))
+    fn health_with_three_replicas(status: ClusterStatus) -> Health {
+        Health::new(status, BTreeSet::new(), build_metadata_status(3, 3))
     }
 
     fn check_result(
@@ -279,8 +286,9 @@ mod tests {
     }
 
     #[test]
-    fn tolerance_is_compared_with_the_requirement() {
-        let health_with_nodes_down = |down_count| health(build_cluster_status(14, 14, down_count));
+    fn check_fails_if_tolerance_is_below_requirement() {
+        let health_with_nodes_down =
+            |down_count| health_with_three_replicas(build_cluster_status(14, 14, down_count));
         assert_eq!(
             check_result(&health_with_nodes_down(0), 4, None).unwrap(),
             "can tolerate 4 more node failures and 1 metadata replica failures"
@@ -311,15 +319,18 @@ mod tests {
                 .unwrap()
                 .ends_with("; 3 shards still need to be rebuilt")
         );
-        assert!(failure_message(&health(ClusterStatus::default()), 0).contains("lay-groups"));
+        assert!(
+            failure_message(&health_with_three_replicas(ClusterStatus::default()), 0)
+                .contains("lay-groups")
+        );
     }
 
     #[test]
-    fn single_host_is_checked_by_its_disks() {
+    fn single_host_passes_disk_check_but_fails_node_check() {
         let single_host_health = Health::new(
             build_cluster_status(1, 4, 0),
             BTreeSet::new(),
-            metadata_status(1, 1),
+            build_metadata_status(1, 1),
         );
         assert!(
             check_result(&single_host_health, 0, Some(1))
@@ -337,7 +348,7 @@ mod tests {
         let single_replica_health = Health::new(
             build_cluster_status(4, 4, 0),
             BTreeSet::new(),
-            metadata_status(1, 1),
+            build_metadata_status(1, 1),
         );
         assert_eq!(
             failure_message(&single_replica_health, 1),
@@ -355,7 +366,7 @@ mod tests {
             capacity_bytes: 1,
             flushes: 0,
         };
-        let health_with_failed_disk = health(ClusterStatus {
+        let health_with_failed_disk = health_with_three_replicas(ClusterStatus {
             disks: [(NodeId(3), vec![disk])].into(),
             ..build_cluster_status(14, 14, 0)
         });
@@ -367,7 +378,7 @@ mod tests {
         let health_with_silent_nodes = Health::new(
             build_cluster_status(14, 14, 1),
             [NodeId(2), NodeId(3)].into(),
-            metadata_status(3, 3),
+            build_metadata_status(3, 3),
         );
         let expected = "the cluster can tolerate only 1 more node failures, but 2 are required; down: n1; no \
              heartbeat since the check started: n2, n3";
@@ -385,7 +396,7 @@ mod tests {
             flushes: 0,
         };
         let disks = [(NodeId(1), (1..=4).map(disk_status).collect())].into();
-        let health_with_full_disk = health(ClusterStatus {
+        let health_with_full_disk = health_with_three_replicas(ClusterStatus {
             disks,
             ..build_cluster_status(1, 4, 0)
         });
@@ -393,7 +404,8 @@ mod tests {
             failure_message(&health_with_full_disk, 0),
             "disks are full, and PUTs are rejected"
         );
-        let mut health_with_silent_gateway = health(build_cluster_status(14, 14, 0));
+        let mut health_with_silent_gateway =
+            health_with_three_replicas(build_cluster_status(14, 14, 0));
 
         health_with_silent_gateway
             .status
@@ -412,8 +424,8 @@ mod tests {
 
     #[test]
     fn check_considers_misplaced_stripes_and_metadata_replicas() {
-        let healthy_cluster = || health(build_cluster_status(14, 14, 0));
-        let with_stripes = |nodes, unreadable_stripes, is_complete| {
+        let healthy_cluster = || health_with_three_replicas(build_cluster_status(14, 14, 0));
+        let health_with_stripe_redundancy = |nodes, unreadable_stripes, is_complete| {
             let worst_tolerance = Some(Tolerance {
                 nodes,
                 disks: nodes,
@@ -421,35 +433,39 @@ mod tests {
             healthy_cluster().with_stripes(StripeRedundancy {
                 worst_tolerance,
                 unreadable_count: unreadable_stripes,
-                is_complete,
+                has_scanned_all_misplaced: is_complete,
                 ..StripeRedundancy::default()
             })
         };
         assert_eq!(
-            failure_message(&with_stripes(1, 0, true), 2),
+            failure_message(&health_with_stripe_redundancy(1, 0, true), 2),
             "the cluster can tolerate only 1 more node failures, but 2 are required"
         );
         assert_eq!(
-            failure_message(&with_stripes(1, 1, true), 0),
+            failure_message(&health_with_stripe_redundancy(1, 1, true), 0),
             "some objects cannot be read until disks return"
         );
         assert!(
-            failure_message(&with_stripes(3, 0, false), 2).contains("too many misplaced shards")
+            failure_message(&health_with_stripe_redundancy(3, 0, false), 2)
+                .contains("too many misplaced shards")
         );
-        let failure_with_replicas = |responding_count| {
+        let failure_with_responding_replicas = |responding_count| {
             failure_message(
                 &Health {
-                    metadata: metadata_status(responding_count, 3),
+                    metadata: build_metadata_status(responding_count, 3),
                     ..healthy_cluster()
                 },
                 0,
             )
         };
         assert_eq!(
-            failure_with_replicas(2),
+            failure_with_responding_replicas(2),
             "the cluster cannot tolerate another metadata replica failure"
         );
-        assert_eq!(failure_with_replicas(1), "a metadata group has no majority");
+        assert_eq!(
+            failure_with_responding_replicas(1),
+            "a metadata group has no majority"
+        );
         let health_with_stalled_group = Health {
             unavailable_groups: vec![MetaGroupId(1)],
             ..healthy_cluster()

@@ -69,7 +69,7 @@ pub struct NewArguments {
 #[derive(clap::Args, Clone, Debug)]
 pub struct CheckArguments {
     /// The configuration file to check.
-    #[arg(value_name = "FILE", default_value = config::SHARED_FILE)]
+    #[arg(value_name = "FILE", default_value = config::DEFAULT_SHARED_FILE_PATH)]
     file: PathBuf,
     /// Also check the keys, certificates, disks and addresses on this machine. Implied for a file in
     /// /etc/tenfour.
@@ -106,13 +106,13 @@ pub struct ShowArguments {
 
 pub fn run(command: ConfigCommand) -> Result<()> {
     match command {
-        ConfigCommand::New(arguments) => create(&arguments),
+        ConfigCommand::New(arguments) => create_cluster_files(&arguments),
         ConfigCommand::Check(arguments) => check(&arguments),
         ConfigCommand::Show(arguments) => show(&arguments),
     }
 }
 
-fn create(arguments: &NewArguments) -> Result<()> {
+fn create_cluster_files(arguments: &NewArguments) -> Result<()> {
     let NewArguments {
         dir,
         hosts,
@@ -152,7 +152,7 @@ fn create(arguments: &NewArguments) -> Result<()> {
     if replica_count > host_count {
         bail!("{host_count} hosts are too few for {replica_count} metadata replicas");
     }
-    let first_gateway_index =
+    let first_gateway_host_index =
         host_count.saturating_sub(gateways.map_or(host_count, |count| count as usize));
     let mut rng = rand::rng();
     let toml_string = |text: &str| toml::Value::String(text.to_owned()).to_string();
@@ -166,7 +166,7 @@ fn create(arguments: &NewArguments) -> Result<()> {
             .to_owned(),
     };
     let has_ipv6_host = host_names.iter().any(|name| name.contains(':'));
-    let mut text = format!(
+    let mut config_text = format!(
         r#"# Use the same file on every host: each process finds its [[host]] section by host name.
 # `tenfour config check` shows which processes run on which hosts.
 
@@ -193,23 +193,23 @@ counters = "/run/tenfour/gateway.sock"    # for `tenfour top` and the exporter
         any_address = if has_ipv6_host { "[::]" } else { "0.0.0.0" },
     );
     for (name, host_index) in host_names.iter().zip(0..) {
-        text += &format!(
+        config_text += &format!(
             "\n[[host]]\nname = {}\nid = {}\nnode = true\n",
             toml_string(name),
             host_index + 1
         );
-        text += if host_index < replica_count {
+        config_text += if host_index < replica_count {
             "meta = true\n"
         } else {
             ""
         };
-        text += if host_index >= first_gateway_index {
+        config_text += if host_index >= first_gateway_host_index {
             "gateway = true\n"
         } else {
             ""
         };
     }
-    let shared_config = SharedConfig::from_table(text.parse()?)?;
+    let shared_config = SharedConfig::from_table(config_text.parse()?)?;
     let processes = validate_hosts(&shared_config, |host, role| {
         shared_config.process_config(host, role)
     })?;
@@ -227,7 +227,7 @@ counters = "/run/tenfour/gateway.sock"    # for `tenfour top` and the exporter
             secret_key: generate_secret_key(),
         },
     )?;
-    write_private_text(&config_file, &text)?;
+    write_private_text(&config_file, &config_text)?;
     notice(&format!(
         "Created the files in {}: copy them to /etc/tenfour on every host.\nBack up cluster.key \
          and master.key elsewhere. Without cluster.key the backups of the metadata cannot be \
@@ -270,7 +270,7 @@ fn warn_if_low_fault_tolerance(disks_per_node: &[usize], replica_count: usize) {
     let tolerance = if disks_per_node.is_empty() {
         Tolerance::MAX
     } else {
-        Tolerance::for_layout(
+        Tolerance::for_disks_per_node(
             disks_per_node,
             widest_shape(disks_per_node.len(), NODE_LOSSES_DEFAULT),
         )
@@ -282,7 +282,7 @@ fn warn_if_low_fault_tolerance(disks_per_node: &[usize], replica_count: usize) {
 
 /// Summary of one configured process, for the output of `tenfour config`.
 #[derive(Serialize)]
-struct Process {
+struct ProcessSummary {
     host: String,
     role: &'static str,
     listen: Vec<String>,
@@ -292,7 +292,7 @@ struct Process {
     disks: Option<usize>,
 }
 
-impl Process {
+impl ProcessSummary {
     fn new(host: &str, role: &'static str, options: &Table) -> Self {
         let addresses = |option_name: &str| -> Vec<String> {
             let values = match options.get(option_name) {
@@ -323,21 +323,22 @@ fn parse_options(role: &str, options: Table) -> Result<Box<dyn Validate>> {
     })
 }
 
-/// Validates the options that `load` returns for each process. Also checks for duplicate ids and
+/// Validates the options that `load_options` returns for each process. Also checks for duplicate ids and
 /// port conflicts between processes.
 fn validate_hosts(
     shared_config: &SharedConfig,
-    load: impl Fn(&Host, &'static str) -> Result<Table>,
-) -> Result<Vec<Process>> {
-    let (mut processes, mut host_by_id) = (Vec::new(), BTreeMap::new());
+    load_options: impl Fn(&Host, &'static str) -> Result<Table>,
+) -> Result<Vec<ProcessSummary>> {
+    let (mut processes, mut host_by_kind_and_id) = (Vec::new(), BTreeMap::new());
     for host in &shared_config.hosts {
         let mut listeners = Vec::new();
         for role in host.roles() {
-            let options = load(host, role)?;
-            let file = parse_options(role, options.clone())?;
-            file.validate_options()
+            let options = load_options(host, role)?;
+            let process_config = parse_options(role, options.clone())?;
+            process_config
+                .validate_options()
                 .with_context(|| format!("invalid {role} options for host {}", host.name))?;
-            listeners.extend(file.tcp_listeners());
+            listeners.extend(process_config.tcp_listeners());
             let disks = options
                 .get("target")
                 .and_then(toml::Value::as_array)
@@ -350,7 +351,7 @@ fn validate_hosts(
                 .map(|disk| ("disk", disk.get("id")))
                 .chain([(role, options.get("id"))]);
             for (kind, id) in ids.filter_map(|(kind, id)| Some((kind, id?.as_integer()?))) {
-                if let Some(other_host) = host_by_id.insert((kind, id), &host.name) {
+                if let Some(other_host) = host_by_kind_and_id.insert((kind, id), &host.name) {
                     let hint = if kind == "disk" {
                         ": remove `disk_ids` to let the nodes choose the ids"
                     } else {
@@ -362,7 +363,7 @@ fn validate_hosts(
                     );
                 }
             }
-            processes.push(Process::new(&host.name, role, &options));
+            processes.push(ProcessSummary::new(&host.name, role, &options));
         }
         reject_port_conflicts(&listeners).with_context(|| host.name.clone())?;
     }
@@ -376,9 +377,9 @@ fn check(arguments: &CheckArguments) -> Result<()> {
         host,
         json,
     } = arguments;
-    let (table, context) = (config::read_table(file)?, || file.display().to_string());
+    let (table, error_context) = (config::read_table(file)?, || file.display().to_string());
     let is_in_system_config_dir =
-        std::path::absolute(file)?.parent() == Path::new(config::SHARED_FILE).parent();
+        std::path::absolute(file)?.parent() == Path::new(config::DEFAULT_SHARED_FILE_PATH).parent();
     let wants_local_checks = *local || host.is_some();
     let validate_on_this_machine = |role, host: Option<&str>| {
         let result = parse_options(role, effective_options(role, file, host)?)?.validate_host(file);
@@ -387,7 +388,7 @@ fn check(arguments: &CheckArguments) -> Result<()> {
     let processes = if SharedConfig::is_shared(&table) {
         let shared_config = SharedConfig::from_table(table)
             .map_err(|error| config::with_hints(error, file))
-            .with_context(context)?;
+            .with_context(error_context)?;
         let processes = validate_hosts(&shared_config, |host, role| {
             effective_options(role, file, Some(&host.name))
         })?;
@@ -405,10 +406,10 @@ fn check(arguments: &CheckArguments) -> Result<()> {
                 .filter(|process| process.role == "meta")
                 .count(),
         );
-        let name = host.clone().or_else(|| std::env::var("TENFOUR_HOST").ok());
-        match name.map_or_else(
+        let host_name = host.clone().or_else(|| std::env::var("TENFOUR_HOST").ok());
+        match host_name.map_or_else(
             || shared_config.this_host(),
-            |name| shared_config.find_host(&name),
+            |host_name| shared_config.find_host(&host_name),
         ) {
             Ok(host) if wants_local_checks || is_in_system_config_dir => host
                 .roles()
@@ -424,9 +425,11 @@ fn check(arguments: &CheckArguments) -> Result<()> {
             () => "gateway",
         };
         let options = effective_options(role, file, None)?;
-        let process_file = parse_options(role, options.clone())?;
-        process_file.validate_options().with_context(context)?;
-        reject_port_conflicts(&process_file.tcp_listeners()).with_context(context)?;
+        let process_config = parse_options(role, options.clone())?;
+        process_config
+            .validate_options()
+            .with_context(error_context)?;
+        reject_port_conflicts(&process_config.tcp_listeners()).with_context(error_context)?;
         if wants_local_checks || is_in_system_config_dir {
             validate_on_this_machine(role, None)?;
         } else {
@@ -436,7 +439,7 @@ fn check(arguments: &CheckArguments) -> Result<()> {
             "{} is a valid configuration for `tenfour {role}`",
             file.display()
         ));
-        vec![Process::new(&config::hostname(), role, &options)]
+        vec![ProcessSummary::new(&config::hostname(), role, &options)]
     };
     if *json {
         println!("{:#}", json!({ "processes": processes }));
@@ -444,8 +447,8 @@ fn check(arguments: &CheckArguments) -> Result<()> {
     Ok(())
 }
 
-fn print_processes(processes: &[Process]) {
-    let format_row = |process: &Process| {
+fn print_processes(processes: &[ProcessSummary]) {
+    let format_row = |process: &ProcessSummary| {
         let disks = process
             .disks
             .map(|count| count.to_string())
@@ -574,7 +577,7 @@ mod tests {
             gateways: Some(2),
             json: false,
         };
-        create(&arguments).unwrap();
+        create_cluster_files(&arguments).unwrap();
         let file = dir.path().join("cluster.toml");
         check_file(&file).unwrap();
         let shared_config = SharedConfig::from_table(config::read_table(&file).unwrap()).unwrap();
@@ -599,7 +602,7 @@ mod tests {
             (5002, Some(ByteSize(18_000_000_000_000)))
         );
         assert!(
-            create(&arguments)
+            create_cluster_files(&arguments)
                 .unwrap_err()
                 .to_string()
                 .contains("already exists")
@@ -607,7 +610,7 @@ mod tests {
     }
 
     #[test]
-    fn defaults_are_shown() {
+    fn default_options_include_defaults_of_each_role() {
         let defaults_for = |role| default_options(role).unwrap().to_string();
         assert!(
             defaults_for("gateway").contains("pool = \"256MiB\""),

@@ -40,11 +40,14 @@ impl HostNames {
     /// Returns the name of a node's host. Falls back to the host name or IP address in the node's
     /// registered endpoints.
     pub fn host_of(&self, id: NodeId, node: &Node) -> Option<String> {
-        let host_of_endpoint =
-            |text: &String| match text.parse::<AdvertisedEndpoint>().ok()?.endpoint {
-                Endpoint::TcpHost(name) | Endpoint::VerbsHost(name) => Some(name.name().to_owned()),
-                endpoint => endpoint.ip().map(|ip| ip.to_string()),
-            };
+        let host_of_endpoint = |endpoint_text: &String| match endpoint_text
+            .parse::<AdvertisedEndpoint>()
+            .ok()?
+            .endpoint
+        {
+            Endpoint::TcpHost(name) | Endpoint::VerbsHost(name) => Some(name.name().to_owned()),
+            endpoint => endpoint.ip().map(|ip| ip.to_string()),
+        };
         self.0
             .get(&id)
             .cloned()
@@ -52,16 +55,16 @@ impl HostNames {
     }
 
     /// Appends the host name to each node id in `sentence`: `n3` becomes `n3 on storage-3`.
-    pub fn annotate(&self, sentence: &str) -> String {
+    pub fn append_host_names(&self, sentence: &str) -> String {
         let is_separator = |character: char| " ,;:()".contains(character);
-        let annotate_word = |part: &str| {
-            let word = part.trim_end_matches(is_separator);
+        let annotate_word = |word_with_separator: &str| {
+            let word = word_with_separator.trim_end_matches(is_separator);
             let id = word
                 .strip_prefix('n')
                 .and_then(|digits| digits.parse().ok());
             match id.and_then(|id| self.0.get(&NodeId(id))) {
-                Some(name) => part.replacen(word, &format!("{word} on {name}"), 1),
-                None => part.to_owned(),
+                Some(name) => word_with_separator.replacen(word, &format!("{word} on {name}"), 1),
+                None => word_with_separator.to_owned(),
             }
         };
         sentence
@@ -79,7 +82,7 @@ mod tests {
     fn nodes_in_a_sentence_get_their_host_names() {
         let names = HostNames([(NodeId(1), "a".to_owned()), (NodeId(3), "c".to_owned())].into());
         assert_eq!(
-            names.annotate("2 nodes (n1, n13): t3 of n3 in /mnt/n1"),
+            names.append_host_names("2 nodes (n1, n13): t3 of n3 in /mnt/n1"),
             "2 nodes (n1 on a, n13): t3 of n3 on c in /mnt/n1"
         );
     }

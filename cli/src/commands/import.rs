@@ -18,7 +18,7 @@ use tenfour_metadata_client::api::Config;
 use tenfour_metadata_client::api::index::TOMBSTONES_DOCUMENT;
 use tenfour_rdma::Fabric;
 use tenfour_remote::import::verify::{Comparison, Problem};
-use tenfour_remote::import::{Import, ImportSettings, forget_deletions};
+use tenfour_remote::import::{Import, ImportSettings, disable_tombstones};
 use tenfour_report::imports::{self, ImportStatus};
 use tenfour_types::BucketName;
 
@@ -91,14 +91,14 @@ pub async fn run(session: &Session, command: ImportCommand) -> Result<()> {
             read_data,
             master_keys,
         } => {
-            let work = async |gateway: &Gateway| {
+            let verify_import = async |gateway: &Gateway| {
                 verify(session, &find_import(gateway, &bucket).await?, read_data).await
             };
             let comparison = session
-                .with_gateway(Fabric::Auto, master_keys.load(session)?, work)
+                .with_gateway(Fabric::Auto, master_keys.load(session)?, verify_import)
                 .await?;
             session.set_result(json!(comparison));
-            if comparison.is_complete() {
+            if comparison.has_no_problems() {
                 Ok(())
             } else {
                 Err(CheckFailed.into())
@@ -108,21 +108,21 @@ pub async fn run(session: &Session, command: ImportCommand) -> Result<()> {
             bucket,
             master_keys,
         } => {
-            let work = async |gateway: &Gateway| {
+            let finish_import = async |gateway: &Gateway| {
                 finish(session, &find_import(gateway, &bucket).await?).await
             };
             session
-                .with_gateway(Fabric::Auto, master_keys.load(session)?, work)
+                .with_gateway(Fabric::Auto, master_keys.load(session)?, finish_import)
                 .await
         }
         ImportCommand::Cancel {
             bucket,
             forget_deletions: should_forget,
         } => {
-            let work =
+            let cancel_import =
                 async |gateway: &Gateway| cancel(session, gateway, &bucket, should_forget).await;
             session
-                .with_gateway(Fabric::Auto, KeysConfig::default(), work)
+                .with_gateway(Fabric::Auto, KeysConfig::default(), cancel_import)
                 .await
         }
     }
@@ -132,13 +132,13 @@ async fn cancel(
     session: &Session,
     gateway: &Gateway,
     name: &BucketName,
-    should_forget: bool,
+    should_forget_deletions: bool,
 ) -> Result<()> {
     let config = gateway.metadata().refresh_config().await?;
     let import = config.buckets.get(name).and_then(|bucket| {
         let settings = ImportSettings::for_bucket(&config, bucket.id)
-            .or_else(|| ImportSettings::cancelled(&config, bucket.id))?;
-        gateway.import_with(bucket.id, settings)
+            .or_else(|| ImportSettings::for_cancelled_import(&config, bucket.id))?;
+        gateway.import_with_settings(bucket.id, settings)
     });
     let import = import.with_context(|| format!("the bucket {name} is not being imported"))?;
     import.detach().await?;
@@ -146,26 +146,26 @@ async fn cancel(
         session,
         "cancelled the import into {name}; the objects already copied are kept"
     );
-    if should_forget {
-        forget_deletions(gateway, gateway.metadata(), import.bucket.id).await?;
+    if should_forget_deletions {
+        disable_tombstones(gateway, gateway.metadata(), import.bucket.id).await?;
     } else {
-        session.print(cancelled_note(name));
+        session.print(recorded_deletions_notice(name));
     }
     Ok(())
 }
 
-fn cancelled_note(name: &BucketName) -> String {
+fn recorded_deletions_notice(name: &BucketName) -> String {
     format!(
         "{name} still records deletions, so that a later import does not restore deleted keys; if you will not import into it again, run `tenfour import cancel --bucket {name} --forget-deletions`"
     )
 }
 
 /// Returns the buckets whose import was cancelled and that still keep tombstones for deleted keys.
-fn cancelled_buckets(config: &Config) -> Vec<BucketName> {
+fn buckets_with_cancelled_import(config: &Config) -> Vec<BucketName> {
     let buckets = config.buckets_with_document(TOMBSTONES_DOCUMENT);
     buckets
         .keys()
-        .filter(|id| ImportSettings::cancelled(config, **id).is_some())
+        .filter(|id| ImportSettings::for_cancelled_import(config, **id).is_some())
         .filter_map(|id| config.bucket_by_id(*id))
         .map(|bucket| bucket.name.clone())
         .collect()
@@ -201,12 +201,12 @@ async fn show_status(
         }
         tokio::time::sleep(WAIT_POLL_INTERVAL).await;
     };
-    let mut cancelled = cancelled_buckets(&metadata.config());
+    let mut cancelled = buckets_with_cancelled_import(&metadata.config());
     cancelled.retain(|name| bucket.is_none_or(|bucket| bucket == name));
     for name in &cancelled {
         session.print(format!(
             "import into {name}: cancelled\n  {}",
-            cancelled_note(name)
+            recorded_deletions_notice(name)
         ));
     }
     match bucket {
@@ -244,10 +244,10 @@ fn print_status(session: &Session, import: &ImportStatus) {
     }
 }
 
-async fn verify(session: &Session, import: &Import, reads_data: bool) -> Result<Comparison> {
+async fn verify(session: &Session, import: &Import, should_read_data: bool) -> Result<Comparison> {
     let on_progress = |comparison: &Comparison| session.progress(|| summarize(comparison));
     let comparison = import
-        .verify(reads_data, on_progress)
+        .verify(should_read_data, on_progress)
         .await
         .context("failed to compare the bucket with its source")?;
     for Problem {
@@ -297,13 +297,13 @@ async fn finish(session: &Session, import: &Import) -> Result<()> {
         );
     }
     let comparison = verify(session, import, false).await?;
-    if !comparison.is_complete() {
+    if !comparison.has_no_problems() {
         bail!(
             "the import into {bucket} is incomplete: run `tenfour import start` again to retry. If versions cannot be copied, delete them at the source, or end the import without them with `tenfour import cancel --forget-deletions`"
         );
     }
     import.detach().await?;
-    forget_deletions(&*import.backend, &import.metadata, import.bucket.id).await?;
+    disable_tombstones(&*import.backend, &import.metadata, import.bucket.id).await?;
     outln!(
         session,
         "finished the import into {bucket}; the source is no longer used"

@@ -90,10 +90,11 @@ async fn add(session: &Session, arguments: AddArguments) -> Result<()> {
             .transpose()?,
         ..Endpoint::new(&arguments.url, &arguments.region, &arguments.access_key)?
     };
-    let keys = KeyManager::for_cluster(metadata.clone(), arguments.master_keys.load(session)?)?;
-    let remote = Remote::new(name, endpoint, &arguments.secret_key, &keys, &config).await?;
+    let key_manager =
+        KeyManager::for_cluster(metadata.clone(), arguments.master_keys.load(session)?)?;
+    let remote = Remote::new(name, endpoint, &arguments.secret_key, &key_manager, &config).await?;
     let url = &remote.endpoint.url;
-    check_credentials(&remote.connect(&keys, &config).await?)
+    check_credentials(&remote.connect(&key_manager, &config).await?)
         .await
         .map_err(|error| {
             anyhow!(
@@ -177,7 +178,9 @@ async fn remove(session: &Session, name: &str) -> Result<()> {
     let remote = Remote::find(&config, name)
         .with_context(|| format!("there is no remote named {name:?}"))?;
     if let Some(bucket) = remote.linked_buckets(&config).first() {
-        bail!("the bucket {bucket} uses the remote {name}: end the bucket's import or replication first");
+        bail!(
+            "the bucket {bucket} uses the remote {name}: end the bucket's import or replication first"
+        );
     }
     remote.remove(&metadata).await?;
     outln!(session, "removed the remote {name}");

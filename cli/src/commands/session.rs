@@ -11,13 +11,13 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
-use tenfour_admin::commands::{Caller, Event, EventSink};
-use tenfour_daemon::config::{ClusterSection, read_gateway_keys};
-use tenfour_daemon::connect::{ClusterArguments, connect, connect_within};
-use tenfour_daemon::exporter::gateway_sockets;
+use tenfour_admin::commands::{CallerPermissions, Event, EventSink};
+use tenfour_daemon::config::{ClusterSection, read_gateway_key_settings};
+use tenfour_daemon::connect::{ClusterLocation, connect, connect_with_retry};
+use tenfour_daemon::exporter::gateway_metrics_sockets;
 use tenfour_daemon::internal_gateway::with_gateway;
 use tenfour_daemon::local::layout::counter_sockets;
-use tenfour_daemon::process::gateway::CommandHost;
+use tenfour_daemon::process::gateway::GatewayCommandContext;
 use tenfour_daemon::report::counters::{self, Counters};
 use tenfour_daemon::table;
 use tenfour_gateway::{Gateway, GatewayConfig};
@@ -31,7 +31,7 @@ use tokio::sync::OnceCell;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 /// Buffer pool size of a temporary gateway started for one command: enough to copy several stripes
 /// at once.
-const POOL_BYTES: usize = 128 << 20;
+const TEMPORARY_GATEWAY_POOL_BYTES: usize = 128 << 20;
 
 /// Like `println!`, but writes to a session's output.
 macro_rules! outln {
@@ -46,9 +46,9 @@ pub(crate) use {noteln, outln};
 /// How a command reaches the cluster.
 pub enum Access {
     /// From the operator's process, with the cluster key.
-    Direct(ClusterArguments),
+    Direct(ClusterLocation),
     /// From inside a gateway, on behalf of an admin API caller.
-    Gateway(Arc<CommandHost>, Caller),
+    Gateway(Arc<GatewayCommandContext>, CallerPermissions),
 }
 
 /// The execution context of a command. Clones share the same state.
@@ -100,7 +100,7 @@ impl Session {
     }
 
     /// Updates the progress line, at most once per `PROGRESS_INTERVAL`.
-    pub fn progress(&self, text: impl FnOnce() -> String) {
+    pub fn progress(&self, format_text: impl FnOnce() -> String) {
         let mut output = self.output();
         if output
             .last_progress_at
@@ -108,7 +108,7 @@ impl Session {
         {
             output.last_progress_at = Some(Instant::now());
             drop(output);
-            (self.0.sink)(Event::Progress(text()));
+            (self.0.sink)(Event::Progress(format_text()));
         }
     }
 
@@ -131,24 +131,24 @@ impl Session {
     }
 
     /// Returns the caller's permissions. A caller with the cluster key has all permissions.
-    pub fn caller(&self) -> Caller {
+    pub fn caller(&self) -> CallerPermissions {
         match &self.0.access {
-            Access::Direct(_) => Caller {
+            Access::Direct(_) => CallerPermissions {
                 is_root: true,
-                may_see_requests: true,
+                may_read_audit_log: true,
             },
             Access::Gateway(_, caller) => *caller,
         }
     }
 
-    pub fn is_remote(&self) -> bool {
+    pub fn is_in_gateway(&self) -> bool {
         matches!(self.0.access, Access::Gateway(..))
     }
 
     /// Returns the directory of the cluster, if `tenfour up` runs it on the operator's machine.
-    pub fn local_dir(&self) -> Option<&Path> {
+    pub fn local_cluster_dir(&self) -> Option<&Path> {
         match &self.0.access {
-            Access::Direct(ClusterArguments { data, config: None }) => Some(data),
+            Access::Direct(ClusterLocation { data, config: None }) => Some(data),
             _ => None,
         }
     }
@@ -170,16 +170,19 @@ impl Session {
 
     /// Returns a client of the metadata service.
     pub async fn metadata(&self) -> Result<Metadata> {
-        self.metadata_within(None).await
+        self.metadata_waiting_for_bootstrap(None).await
     }
 
     /// Like `metadata`, but waits up to `max_wait` for the cluster to be bootstrapped.
-    pub async fn metadata_within(&self, max_wait: Option<Duration>) -> Result<Metadata> {
+    pub async fn metadata_waiting_for_bootstrap(
+        &self,
+        max_wait: Option<Duration>,
+    ) -> Result<Metadata> {
         let open = async || match (&self.0.access, max_wait) {
             (Access::Gateway(host, _), _) => Ok(host.gateway.metadata().clone()),
             (Access::Direct(_), None) => connect(&self.cluster_section()?).await,
             (Access::Direct(_), Some(max_wait)) => {
-                connect_within(&self.cluster_section()?, max_wait).await
+                connect_with_retry(&self.cluster_section()?, max_wait).await
             }
         };
         self.0.metadata.get_or_try_init(open).await.cloned()
@@ -194,7 +197,7 @@ impl Session {
             Access::Gateway(host, _) => return Ok(host.keys.clone()),
         };
         let single_machine_config_path = || cluster.data.join("gateway-1").join("config.toml");
-        let mut keys = read_gateway_keys(
+        let mut keys = read_gateway_key_settings(
             &cluster
                 .config
                 .clone()
@@ -215,17 +218,17 @@ impl Session {
         if let Access::Gateway(host, _) = &self.0.access {
             return work(&host.gateway).await;
         }
-        let section = self.cluster_section()?;
+        let cluster_config = self.cluster_section()?;
         let defaults = GatewayConfig::new(
-            section.cluster_id()?,
-            section.cluster_key()?,
-            section.metadata.clone(),
+            cluster_config.cluster_id()?,
+            cluster_config.cluster_key()?,
+            cluster_config.metadata.clone(),
         );
         with_gateway(
             GatewayConfig {
                 fabric,
                 keys,
-                pool_bytes: POOL_BYTES,
+                pool_bytes: TEMPORARY_GATEWAY_POOL_BYTES,
                 ..defaults
             },
             work,
@@ -236,7 +239,7 @@ impl Session {
     /// Returns the counters of the gateway that runs the command, or the totals over all gateways
     /// of a `tenfour up` cluster.
     pub async fn counters(&self) -> Result<Option<Counters>> {
-        Ok(match (&self.0.access, self.local_dir()) {
+        Ok(match (&self.0.access, self.local_cluster_dir()) {
             (Access::Gateway(host, _), _) => {
                 let counters = host.gateway.counters().snapshot().into_iter();
                 Some(
@@ -260,8 +263,8 @@ impl Session {
             )]
             .into(),
             Access::Direct(cluster) => {
-                let sockets = gateway_sockets(cluster).unwrap_or_default();
-                counters::request_metrics(&sockets)
+                let sockets = gateway_metrics_sockets(cluster).unwrap_or_default();
+                counters::read_request_metrics(&sockets)
                     .await
                     .into_iter()
                     .collect()
@@ -270,10 +273,10 @@ impl Session {
     }
 
     /// Prompts the operator for a line of input. Inside a gateway there is no terminal, so this
-    /// fails with an error that tells the caller to confirm by passing `option`.
-    pub fn prompt(&self, question: &str, option: &str) -> Result<String> {
-        if self.is_remote() {
-            bail!("nothing was changed; to confirm, run the command again with {option}");
+    /// fails with an error that tells the caller to confirm by passing `confirm_flag`.
+    pub fn prompt(&self, question: &str, confirm_flag: &str) -> Result<String> {
+        if self.is_in_gateway() {
+            bail!("nothing was changed; to confirm, run the command again with {confirm_flag}");
         }
         eprint!("{question}");
         let mut line = String::new();

@@ -21,7 +21,7 @@ use tenfour_ops::dates::iso_date;
 use tenfour_placement::{Node, NodeState};
 use tenfour_report::disks::describe_offline_disks;
 use tenfour_report::health::state_label;
-use tenfour_report::metadata_groups::{MetadataGroup, groups};
+use tenfour_report::metadata_groups::{MetadataGroupHealth, groups};
 use tenfour_report::model::Health;
 use tenfour_report::overview::{Overview, ScanDepth};
 use tenfour_report::space::SpaceUsage;
@@ -66,12 +66,12 @@ pub async fn run(session: &Session, arguments: StatusArguments) -> Result<()> {
         return check::run(session, required).await;
     }
     let metadata = session.metadata().await?;
-    let report = Report::collect(&metadata, session).await?;
+    let report = StatusReport::collect(&metadata, session).await?;
     let used_ids = UsedIds::fetch(&metadata).await?;
     report.print(session);
     // Scripts written for earlier releases parse the counter tables in the output of `status
     // --data`.
-    let is_read_by_script = session.local_dir().is_some() && !stdout().is_terminal();
+    let is_read_by_script = session.local_cluster_dir().is_some() && !stdout().is_terminal();
     if let Some(counters) = &report.counters
         && (arguments.verbose || is_read_by_script)
     {
@@ -90,7 +90,7 @@ pub async fn run(session: &Session, arguments: StatusArguments) -> Result<()> {
 }
 
 /// The data that `tenfour status` prints.
-struct Report {
+struct StatusReport {
     overview: Overview,
     config: Arc<Config>,
     host_names: HostNames,
@@ -98,7 +98,7 @@ struct Report {
     counters: Option<Counters>,
 }
 
-impl Report {
+impl StatusReport {
     async fn collect(metadata: &Metadata, session: &Session) -> Result<Self> {
         let overview = Overview::collect(metadata, ScanDepth::Thorough).await?;
         let config = metadata.refresh_config().await?;
@@ -129,7 +129,7 @@ impl Report {
         outln!(
             session,
             "placement groups at full width: {} of {}",
-            effective_map.groups_at_full_width(),
+            effective_map.healthy_group_count(),
             map.groups.len()
         );
         session.print(stripes::to_text(&overview.health.stripes));
@@ -137,7 +137,7 @@ impl Report {
         session.print(space::to_text(status));
         session.print(repair::to_text(status));
         session.print(garbage::to_text(status));
-        for line in garbage::describe_waits(status) {
+        for line in garbage::describe_reclamation_blockers(status) {
             session.print(line);
         }
         for line in tenfour_report::handles::to_text(status) {
@@ -158,7 +158,7 @@ impl Report {
         locations::to_text(overview.locations.as_ref())
             .iter()
             .for_each(|line| outln!(session, "{line}"));
-        keys::to_text(&self.config, self.counters.as_ref())
+        keys::key_status_lines(&self.config, self.counters.as_ref())
             .iter()
             .for_each(|line| outln!(session, "{line}"));
         session.print("");
@@ -191,13 +191,12 @@ impl Report {
         let map = &status.map;
         let format_row = |(id, node): (&NodeId, &Node)| {
             let reported_disks = status.disks.get(id).map(Vec::as_slice).unwrap_or_default();
-            let is_replaced = |disk_id: DiskId| {
+            let is_lost_and_unreported = |disk_id: DiskId| {
                 map.is_lost(disk_id) && !reported_disks.iter().any(|disk| disk.disk == disk_id)
             };
-            let node_disks = map
-                .disks
-                .iter()
-                .filter(|(disk_id, disk_info)| disk_info.node == *id && !is_replaced(**disk_id));
+            let node_disks = map.disks.iter().filter(|(disk_id, disk_info)| {
+                disk_info.node == *id && !is_lost_and_unreported(**disk_id)
+            });
             let (usable_disks, unusable_disks): (Vec<_>, Vec<_>) =
                 node_disks.partition(|(disk_id, _)| effective_map.is_usable(**disk_id));
             let heartbeat_age_text = status
@@ -244,7 +243,7 @@ impl Report {
     }
 
     fn print_metadata_groups(&self, session: &Session) {
-        let format_row = |group: MetadataGroup| {
+        let format_row = |group: MetadataGroupHealth| {
             vec![
                 group.group.to_string(),
                 group.leader_text(),
@@ -294,23 +293,23 @@ impl Report {
 
 fn print_health(session: &Session, health: &Health, host_names: &HostNames) {
     let Verdict {
-        state,
+        worst_severity: state,
         summary,
-        findings,
+        other_findings: findings,
         details,
     } = Verdict::new(health);
     outln!(
         session,
         "health: {}: {}",
         state.name(),
-        host_names.annotate(&summary)
+        host_names.append_host_names(&summary)
     );
     findings
         .iter()
         .for_each(|finding| outln!(session, "  {finding}"));
     details
         .iter()
-        .for_each(|line| session.print(host_names.annotate(line)));
+        .for_each(|line| session.print(host_names.append_host_names(line)));
     let describe_tolerance = |component: &str, tolerated_count: Option<usize>| match tolerated_count
     {
         _ if health.effective_map.groups.is_empty() => "no placement groups exist yet".to_owned(),
@@ -345,10 +344,10 @@ fn print_health(session: &Session, health: &Health, host_names: &HostNames) {
 
 /// Prints the gateways' counters since startup, by transport and by stage.
 fn print_counter_tables(session: &Session, counters: &Counters) {
-    let counter = |name: &str| counters.get(name).copied().unwrap_or(0);
+    let counter_value = |name: &str| counters.get(name).copied().unwrap_or(0);
     session.print("");
     let transport_rows = ["verbs", "shm", "tcp"].map(|name| {
-        let transport_counter = |suffix: &str| counter(&format!("{name}_{suffix}"));
+        let transport_counter = |suffix: &str| counter_value(&format!("{name}_{suffix}"));
         let format_mib = |suffix: &str| {
             format!(
                 "{:.1}",
@@ -387,29 +386,29 @@ fn print_counter_tables(session: &Session, counters: &Counters) {
 }
 
 fn print_counter_summary(session: &Session, counters: &Counters) {
-    let counter = |name: &str| counters.get(name).copied().unwrap_or(0);
+    let counter_value = |name: &str| counters.get(name).copied().unwrap_or(0);
     outln!(
         session,
         "\nputs {}   gets {}   hedged writes {}   hedged reads {}   redirected shards {}   \
          reconstructions {}   bad shards {}   overloads {}",
-        counter("puts"),
-        counter("gets"),
-        counter("write_hedges"),
-        counter("read_hedges"),
-        counter("substitutes"),
-        counter("reconstructions"),
-        counter("bad_shards"),
-        counter("overloads")
+        counter_value("puts"),
+        counter_value("gets"),
+        counter_value("write_hedges"),
+        counter_value("read_hedges"),
+        counter_value("substitutes"),
+        counter_value("reconstructions"),
+        counter_value("bad_shards"),
+        counter_value("overloads")
     );
-    if counter("lifecycle_rows") > 0 {
+    if counter_value("lifecycle_rows") > 0 {
         outln!(
             session,
             "expired: objects {}   noncurrent versions {}   delete markers {}   incomplete \
              uploads {}",
-            counter("lifecycle_objects"),
-            counter("lifecycle_versions"),
-            counter("lifecycle_markers"),
-            counter("lifecycle_uploads")
+            counter_value("lifecycle_objects"),
+            counter_value("lifecycle_versions"),
+            counter_value("lifecycle_markers"),
+            counter_value("lifecycle_uploads")
         );
     }
     if counters.contains_key("gpu_stripes") {
@@ -417,12 +416,12 @@ fn print_counter_summary(session: &Session, counters: &Counters) {
             session,
             "gpu: stripes {}   batches {}   declined (no free buffer) {}   CPU fallbacks {}   CPU \
              preferred {}   abandoned {}",
-            counter("gpu_stripes"),
-            counter("gpu_batches"),
-            counter("gpu_declined"),
-            counter("gpu_taken_over"),
-            counter("gpu_not_chosen"),
-            counter("gpu_lost")
+            counter_value("gpu_stripes"),
+            counter_value("gpu_batches"),
+            counter_value("gpu_declined"),
+            counter_value("gpu_taken_over"),
+            counter_value("gpu_not_chosen"),
+            counter_value("gpu_lost")
         );
     }
 }

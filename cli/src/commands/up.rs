@@ -10,10 +10,10 @@ use tenfour_daemon::local::cluster::LocalCluster;
 use tenfour_daemon::local::console::ConsoleListen;
 use tenfour_daemon::local::fabric::FabricArguments;
 use tenfour_daemon::local::keys::validate_root_credentials;
-use tenfour_daemon::local::layout::ClusterOptions;
+use tenfour_daemon::local::layout::LocalClusterOptions;
 use tenfour_daemon::log::notice;
 use tenfour_daemon::process::gateway::validate_lifecycle_day;
-use tenfour_daemon::process::{codec, console, shutdown_signal};
+use tenfour_daemon::process::{codec, console, wait_for_shutdown_signal};
 use tenfour_report::units::{ByteSize, Period};
 use tenfour_s3::TlsFiles;
 use tenfour_types::Level;
@@ -148,8 +148,8 @@ impl UpArguments {
         ))
     }
 
-    fn cluster_options(&self) -> Result<ClusterOptions> {
-        Ok(ClusterOptions {
+    fn cluster_options(&self) -> Result<LocalClusterOptions> {
+        Ok(LocalClusterOptions {
             s3_address: self.s3,
             console: self.console_listen.unwrap_or(ConsoleListen::Auto),
             rdma_address: self.rdma,
@@ -173,7 +173,7 @@ impl UpArguments {
             encrypt: self.encrypt,
             sse_c_without_tls: self.sse_c_without_tls,
             sigv2: self.sigv2.clone(),
-            events: self.read_event_targets()?,
+            events: self.read_notification_targets()?,
             kms: self
                 .kms
                 .as_deref()
@@ -194,7 +194,7 @@ impl UpArguments {
     }
 
     /// Reads and validates the event targets. Paths are made absolute for the gateway processes.
-    fn read_event_targets(&self) -> Result<Vec<EventsSection>> {
+    fn read_notification_targets(&self) -> Result<Vec<EventsSection>> {
         let Some(file) = &self.events else {
             return Ok(Vec::new());
         };
@@ -250,8 +250,8 @@ pub async fn run(arguments: UpArguments) -> Result<()> {
         LocalCluster::start(&arguments.data, arguments.cluster_options()?, true).await?;
     print_welcome(&cluster);
     tokio::select! {
-        signal_result = shutdown_signal(arguments.end_with_stdin) => signal_result?,
-        () = cluster.follow_plan() => {}
+        signal_result = wait_for_shutdown_signal(arguments.end_with_stdin) => signal_result?,
+        () = cluster.sync_nodes_with_plan() => {}
     }
     notice("\nstopping …");
     cluster.stop().await;
@@ -272,7 +272,7 @@ fn print_welcome(cluster: &LocalCluster) {
     };
     let console_line = cluster
         .layout
-        .console()
+        .console_address()
         .map_or_else(String::new, |address| {
             format!(
                 "  console     {}\n",

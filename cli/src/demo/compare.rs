@@ -15,7 +15,7 @@ use tenfour_types::TimeScale;
 /// Number of objects read concurrently.
 const CONCURRENCY: usize = 16;
 
-/// Options of the hidden command `demo-compare`.
+/// Options of the hidden command `demo-verify_object`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct CompareArguments {
     /// JSON file that lists the objects.
@@ -28,7 +28,7 @@ pub struct CompareArguments {
 
 /// The objects to verify, and the endpoint and credentials for reading them.
 #[derive(Serialize, Deserialize, Clone)]
-pub struct ObjectList {
+pub struct VerificationInput {
     /// The S3 endpoint URL.
     pub endpoint: String,
     /// The region to sign for.
@@ -67,7 +67,7 @@ impl Content {
     }
 }
 
-impl ObjectList {
+impl VerificationInput {
     pub fn client(&self) -> Result<S3> {
         Ok(S3::new(
             &self.endpoint,
@@ -82,7 +82,7 @@ impl ObjectList {
 /// Verifies all listed objects. The error names the first mismatch found.
 pub async fn run(arguments: CompareArguments) -> Result<()> {
     arguments.timeout_scale.set_for_process();
-    let object_list: ObjectList =
+    let object_list: VerificationInput =
         serde_json::from_slice(&std::fs::read(&arguments.list).with_path(&arguments.list)?)
             .context("invalid object list")?;
     let client = object_list.client()?;
@@ -93,7 +93,7 @@ pub async fn run(arguments: CompareArguments) -> Result<()> {
             let Some(object) = object_list.objects.get(object_index) else {
                 return Ok(());
             };
-            compare(&client, object)
+            verify_object(&client, object)
                 .await
                 .with_context(|| format!("object {:?}", object.key))?;
         }
@@ -103,7 +103,7 @@ pub async fn run(arguments: CompareArguments) -> Result<()> {
     Ok(())
 }
 
-async fn compare(client: &S3, object: &StoredObject) -> Result<()> {
+async fn verify_object(client: &S3, object: &StoredObject) -> Result<()> {
     match &object.content {
         Content::Pattern { seed, len } => {
             client
@@ -119,7 +119,7 @@ async fn compare_file(client: &S3, key: &str, path: &std::path::Path) -> Result<
     let mut file = std::fs::File::open(path).with_path(path)?;
     let mut body = client.get(key, None).await?.into_body();
     let mut expected_bytes = Vec::new();
-    let mut position = 0u64;
+    let mut verified_bytes = 0u64;
     while let Some(frame) = tenfour_client::next_frame(&mut body).await? {
         let Ok(data) = frame.into_data() else {
             continue;
@@ -129,16 +129,16 @@ async fn compare_file(client: &S3, key: &str, path: &std::path::Path) -> Result<
             .with_context(|| format!("the object is longer than {}", path.display()))?;
         if expected_bytes != data {
             bail!(
-                "the object differs from {} in the {} bytes at offset {position}",
+                "the object differs from {} in the {} bytes at offset {verified_bytes}",
                 path.display(),
                 data.len()
             );
         }
-        position += data.len() as u64;
+        verified_bytes += data.len() as u64;
     }
     if file.read(&mut [0])? != 0 {
         bail!(
-            "the object ends after {position} bytes, but {} is longer",
+            "the object ends after {verified_bytes} bytes, but {} is longer",
             path.display()
         );
     }

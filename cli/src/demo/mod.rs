@@ -37,11 +37,11 @@ pub async fn run(arguments: DemoArguments) -> Result<()> {
     let seed = arguments.seed.unwrap_or_else(rand::random);
     let dir = tempfile::Builder::new().prefix("tenfour-demo-").tempdir()?;
     println!("tenfour demo   seed {seed}   {}", dir.path().display());
-    let result = tokio::select! {
+    let result_unless_interrupted = tokio::select! {
         result = steps::run(&arguments, seed, dir.path()) => Some(result),
-        signal_result = tenfour_daemon::process::shutdown_signal(false) => { signal_result?; None }
+        signal_result = tenfour_daemon::process::wait_for_shutdown_signal(false) => { signal_result?; None }
     };
-    let Some(steps_result) = result else {
+    let Some(steps_result) = result_unless_interrupted else {
         // The child processes exit with this process, and the temporary directory is removed.
         bail!("the demo was interrupted");
     };
@@ -73,12 +73,12 @@ fn validate_files(files: &[PathBuf]) -> Result<()> {
 }
 
 /// Amount of data to generate.
-struct DataSize {
+struct GeneratedDataSize {
     large_object_size: ByteSize,
     small_object_count: u64,
 }
 
-impl DataSize {
+impl GeneratedDataSize {
     fn from_arguments(arguments: &DemoArguments) -> Self {
         if arguments.small {
             Self {

@@ -1,7 +1,7 @@
 //! The demo step that uses tenfour's native protocol instead of HTTP. It reads a batch of small
 //! objects in one call, and reads ranges of a large object with one-sided reads.
 
-use super::compare::{Content, ObjectList, StoredObject};
+use super::compare::{Content, StoredObject, VerificationInput};
 use anyhow::{Context, Result, ensure};
 use std::path::Path;
 use std::time::Instant;
@@ -16,7 +16,7 @@ const RANGE_COUNT: u64 = 1000;
 /// and returns a summary.
 pub(super) async fn run(
     socket: &Path,
-    object_list: &ObjectList,
+    object_list: &VerificationInput,
     objects: &[StoredObject],
 ) -> Result<String> {
     let mut config = ClientConfig::new(&object_list.access_key, &object_list.secret_key);
@@ -53,9 +53,10 @@ async fn read_batch(client: &Client, bucket: &str, objects: &[StoredObject]) -> 
         buffer.context("get_many did not return its buffer")?,
     );
     for ((item, result), pattern) in items.iter().zip(batch.items).zip(patterns) {
-        let read = result.with_context(|| format!("object {:?}", item.key))?;
+        let item_result = result.with_context(|| format!("object {:?}", item.key))?;
         ensure!(
-            read.bytes as u64 == pattern.len() && pattern.matches(0, &buffer[read.span()]),
+            item_result.bytes as u64 == pattern.len()
+                && pattern.matches(0, &buffer[item_result.span()]),
             "object {:?} differs from what was stored",
             item.key
         );

@@ -1,7 +1,7 @@
 //! The steps of the demo. Each step adds a line to the table of results.
 
-use super::compare::{Content, ObjectList, StoredObject};
-use super::{DataSize, DemoArguments, native_reads};
+use super::compare::{Content, StoredObject, VerificationInput};
+use super::{DemoArguments, GeneratedDataSize, native_reads};
 use anyhow::{Context, Result, bail};
 use indicatif::{ProgressBar, ProgressStyle};
 use rand::rngs::StdRng;
@@ -15,11 +15,11 @@ use tenfour_client::{Body, Pattern, S3};
 use tenfour_daemon::config::defaults;
 use tenfour_daemon::files::{PathContext, write_private_text};
 use tenfour_daemon::internal_gateway::start_internal_gateway;
-use tenfour_daemon::local::addresses::free_addresses;
+use tenfour_daemon::local::addresses::find_free_loopback_addresses;
 use tenfour_daemon::local::cluster::LocalCluster;
 use tenfour_daemon::local::console::ConsoleListen;
-use tenfour_daemon::local::layout::ClusterOptions;
-use tenfour_daemon::verify::{WidthSummary, verify_widths};
+use tenfour_daemon::local::layout::LocalClusterOptions;
+use tenfour_daemon::verify::{WidthSummary, verify_stripes};
 use tenfour_gateway::Gateway;
 use tenfour_report::stripes::all_stripes;
 use tenfour_report::units::{ByteSize, Period};
@@ -45,7 +45,7 @@ pub(super) async fn run(arguments: &DemoArguments, seed: u64, dir: &Path) -> Res
     }
     let Demo {
         cluster,
-        gateway,
+        internal_gateway: gateway,
         results: check_results,
         ..
     } = demo;
@@ -78,8 +78,8 @@ struct CheckResult {
 
 struct Demo<'a> {
     cluster: LocalCluster,
-    gateway: Gateway,
-    object_list: ObjectList,
+    internal_gateway: Gateway,
+    object_list: VerificationInput,
     dir: &'a Path,
     rng: StdRng,
     results: Vec<CheckResult>,
@@ -88,8 +88,8 @@ struct Demo<'a> {
 impl<'a> Demo<'a> {
     async fn start(arguments: &DemoArguments, seed: u64, dir: &'a Path) -> Result<Self> {
         let started_at = Instant::now();
-        let addresses = free_addresses(2, &[])?;
-        let options = ClusterOptions {
+        let addresses = find_free_loopback_addresses(2, &[])?;
+        let options = LocalClusterOptions {
             s3_address: *addresses.first().context("no free port")?,
             console: ConsoleListen::Disabled,
             rdma_address: addresses.get(1).copied(),
@@ -116,15 +116,15 @@ impl<'a> Demo<'a> {
             master_key_file: None,
             kms: Vec::new(),
         };
-        let address: SocketAddr = options.s3_address;
+        let s3_address: SocketAddr = options.s3_address;
         println!("starting 3 metadata, 14 node and 1 gateway processes …");
         let cluster = LocalCluster::start(&dir.join("cluster"), options, false).await?;
         let gateway =
             start_internal_gateway(&cluster.layout.cluster_section(), arguments.fabric.fabric)
                 .await?;
         let credentials = cluster.credentials().clone();
-        let object_list = ObjectList {
-            endpoint: format!("http://{address}"),
+        let object_list = VerificationInput {
+            endpoint: format!("http://{s3_address}"),
             region: cluster.layout.plan.region.clone(),
             bucket: BUCKET.to_owned(),
             access_key: credentials.access_key,
@@ -133,7 +133,7 @@ impl<'a> Demo<'a> {
         };
         let mut demo = Self {
             cluster,
-            gateway,
+            internal_gateway: gateway,
             object_list,
             dir,
             rng: StdRng::seed_from_u64(seed),
@@ -156,7 +156,7 @@ impl<'a> Demo<'a> {
             .wait_for_all_disks_in_service(WAIT_TIMEOUT.scaled())
             .await?;
         self.object_list.client()?.create_bucket().await?;
-        let data_size = DataSize::from_arguments(arguments);
+        let data_size = GeneratedDataSize::from_arguments(arguments);
         let objects = if arguments.files.is_empty() {
             self.generate_objects(
                 "before",
@@ -173,7 +173,7 @@ impl<'a> Demo<'a> {
             .check_stripes_have_all_shards("every stripe has all its shards", &BTreeSet::new())
             .await?;
 
-        let killed_node_indexes = self.kill_nodes().await?;
+        let killed_node_indexes = self.kill_random_nodes().await?;
         self.read_back("every byte read back with 4 nodes dead", &objects)
             .await?;
 
@@ -197,7 +197,8 @@ impl<'a> Demo<'a> {
             &objects_written_during_outage,
         )
         .await?;
-        self.read_natively(&objects_written_during_outage).await?;
+        self.read_over_native_protocol(&objects_written_during_outage)
+            .await?;
 
         for node_index in killed_node_indexes {
             if let Some(node) = self.cluster.nodes.get(node_index) {
@@ -259,13 +260,13 @@ impl<'a> Demo<'a> {
             .iter()
             .map(|object| object.content.size())
             .sum::<Result<u64>>()?;
-        let bar = progress_bar("storing", objects.len() as u64);
+        let progress = progress_bar("storing", objects.len() as u64);
         let client = self.object_list.client()?;
         let mut upload_tasks = tokio::task::JoinSet::new();
         for object in objects.clone() {
             if upload_tasks.len() >= UPLOAD_CONCURRENCY {
                 upload_tasks.join_next().await.transpose()?.transpose()?;
-                bar.inc(1);
+                progress.inc(1);
             }
             let client = client.clone();
             upload_tasks.spawn(async move {
@@ -276,9 +277,9 @@ impl<'a> Demo<'a> {
         }
         while let Some(result) = upload_tasks.join_next().await {
             result??;
-            bar.inc(1);
+            progress.inc(1);
         }
-        bar.finish_and_clear();
+        progress.finish_and_clear();
         let elapsed_seconds = started_at.elapsed().as_secs_f64();
         let detail = format!(
             "{} object{}, {}, {:.0} MB/s",
@@ -305,7 +306,7 @@ impl<'a> Demo<'a> {
             stripes,
             full_width_stripes: full_stripe_count,
             max_missing,
-        } = verify_widths(&self.gateway, &stripe_rows).await?;
+        } = verify_stripes(&self.internal_gateway, &stripe_rows).await?;
         let passed = stripes > 0 && full_stripe_count == stripes;
         self.record_check(
             label,
@@ -344,14 +345,14 @@ impl<'a> Demo<'a> {
     /// Waits until this process's gateway has reconnected to the restarted nodes.
     async fn wait_for_gateway_to_reconnect(&self) {
         let deadline = Instant::now() + WAIT_TIMEOUT.scaled();
-        while self.gateway.responsive_node_count() < self.cluster.nodes.len()
+        while self.internal_gateway.responsive_node_count() < self.cluster.nodes.len()
             && Instant::now() < deadline
         {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 
-    async fn kill_nodes(&mut self) -> Result<Vec<usize>> {
+    async fn kill_random_nodes(&mut self) -> Result<Vec<usize>> {
         let mut victim_indexes: Vec<usize> = (0..self.cluster.nodes.len()).collect();
         victim_indexes.shuffle(&mut self.rng);
         victim_indexes.truncate(NODES_TO_KILL);
@@ -383,17 +384,17 @@ impl<'a> Demo<'a> {
 
     /// Drops the page cache, and verifies the objects in a separate process.
     async fn read_back(&mut self, label: &str, objects: &[StoredObject]) -> Result<()> {
-        let object_list = ObjectList {
+        let object_list = VerificationInput {
             objects: objects.to_vec(),
             ..self.object_list.clone()
         };
         let path = self.dir.join("list.json");
         write_private_text(&path, &serde_json::to_string(&object_list)?)?;
-        let cache_status = drop_caches();
+        let page_cache_note = drop_caches();
         let started_at = Instant::now();
-        let bar = ProgressBar::new_spinner()
+        let spinner = ProgressBar::new_spinner()
             .with_message("reading and verifying the objects in a separate process …");
-        bar.enable_steady_tick(Duration::from_millis(100));
+        spinner.enable_steady_tick(Duration::from_millis(100));
         let output = Command::new(std::env::current_exe()?)
             .arg("demo-compare")
             .arg("--list")
@@ -401,7 +402,7 @@ impl<'a> Demo<'a> {
             .args(["--timeout-scale", &TimeScale::current().to_string()])
             .output()
             .await?;
-        bar.finish_and_clear();
+        spinner.finish_and_clear();
         let total_bytes = objects
             .iter()
             .map(|object| object.content.size())
@@ -414,7 +415,7 @@ impl<'a> Demo<'a> {
         };
         let output_text = String::from_utf8_lossy(output_bytes);
         let detail = format!(
-            "{}, {}, {:.0} MB/s, {cache_status}",
+            "{}, {}, {:.0} MB/s, {page_cache_note}",
             output_text.trim(),
             ByteSize(total_bytes),
             total_bytes as f64 / 1e6 / elapsed_seconds
@@ -423,10 +424,12 @@ impl<'a> Demo<'a> {
         Ok(())
     }
 
-    async fn read_natively(&mut self, objects: &[StoredObject]) -> Result<()> {
-        let gateways = self.cluster.layout.gateway_rdma_endpoints()?;
-        let gateway = gateways.first().context("the gateway has no shared-memory socket")?;
-        let detail = native_reads::run(&gateway.socket, &self.object_list, objects).await?;
+    async fn read_over_native_protocol(&mut self, objects: &[StoredObject]) -> Result<()> {
+        let rdma_endpoints = self.cluster.layout.gateway_rdma_endpoints()?;
+        let rdma_endpoint = rdma_endpoints
+            .first()
+            .context("the gateway has no shared-memory socket")?;
+        let detail = native_reads::run(&rdma_endpoint.socket, &self.object_list, objects).await?;
         self.record_check(
             "a batch and one-sided reads with 4 nodes dead",
             true,

@@ -76,7 +76,7 @@ fn rdma_bench_compares_with_http() {
         temp_dir.path().join("rows.json"),
     );
     let json_path_arg = json_path.display().to_string();
-    let options = [
+    let bench_args = [
         "--concurrency",
         "2",
         "--seconds",
@@ -89,7 +89,7 @@ fn rdma_bench_compares_with_http() {
     let stdout = run_bench_expecting_success(
         &[
             &["rdma", "--data", &data_dir, "--fabric", "shm,tcp"],
-            &options[..],
+            &bench_args[..],
         ]
         .concat(),
     );
@@ -151,7 +151,7 @@ fn rdma_bench_compares_with_http() {
     let open_args = [
         "rdma", "--data", &data_dir, "--fabric", "shm", "--open", "2MiB",
     ];
-    let brief_args = [
+    let short_run_args = [
         "--sizes",
         "4KiB",
         "--seconds",
@@ -161,7 +161,7 @@ fn rdma_bench_compares_with_http() {
         "--json",
         &json_path_arg,
     ];
-    let stdout = run_bench_expecting_success(&[open_args.as_slice(), &brief_args].concat());
+    let stdout = run_bench_expecting_success(&[open_args.as_slice(), &short_run_args].concat());
     let results = read_results(&json_path);
     let rows = results["rows"].as_array().expect("rows");
     for method in ["memcpy", "http, GET", "shm, request", "shm, one-sided copy"] {
@@ -212,7 +212,7 @@ fn encryption_bench_compares_with_plaintext_and_openssl() {
         temp_dir.path().join("rows.json"),
     );
     let json_path_arg = json_path.display().to_string();
-    let options = [
+    let bench_args = [
         "encryption",
         "--data",
         &data_dir,
@@ -223,7 +223,7 @@ fn encryption_bench_compares_with_plaintext_and_openssl() {
         "--json",
         &json_path_arg,
     ];
-    let stdout = run_bench_expecting_success(&options);
+    let stdout = run_bench_expecting_success(&bench_args);
     assert!(
         stdout.contains("added / openssl") && stdout.contains("One core encrypts"),
         "{stdout}"
@@ -326,9 +326,14 @@ fn training_bench_runs_over_http_and_shm_and_reuses_data() {
     ];
     let checkpoint_args = ["--ranks", "2", "--checkpoint", "12MiB", "--part", "5MiB"];
     let tenant_args = ["--tenants", "2", "--seconds", "1"];
-    let options = [&data_set_args[..], &training_args, &checkpoint_args].concat();
+    let workload_args = [&data_set_args[..], &training_args, &checkpoint_args].concat();
     let stdout = run_bench_expecting_success(
-        &[&["train", "--data", &data_dir][..], &options, &tenant_args].concat(),
+        &[
+            &["train", "--data", &data_dir][..],
+            &workload_args,
+            &tenant_args,
+        ]
+        .concat(),
     );
     let results = read_results(&json_path);
     assert_eq!(
@@ -343,8 +348,9 @@ fn training_bench_runs_over_http_and_shm_and_reuses_data() {
                 stdout.lines().any(is_workload_line),
                 "{workload} over {transport}: {stdout}"
             );
-            let mut rows = results["rows"].as_array().expect("rows").iter();
-            rows.find(|row| row["load"] == workload && row["over"] == transport)
+            let mut result_rows = results["rows"].as_array().expect("rows").iter();
+            result_rows
+                .find(|row| row["load"] == workload && row["over"] == transport)
                 .expect("the results should have a row for this workload and transport")
         };
         if transport == "shm" {
@@ -451,7 +457,7 @@ fn training_bench_runs_over_http_and_shm_and_reuses_data() {
 }
 
 #[test]
-fn missing_prerequisites_are_reported() {
+fn missing_or_invalid_bench_arguments_are_reported() {
     let stderr_of_failed_run = |arguments: &[&str]| {
         let output = run_bench(arguments).1;
         assert!(!output.status.success(), "{arguments:?}");

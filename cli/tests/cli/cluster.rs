@@ -12,9 +12,9 @@ use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 use tenfour_client::{ClientError, Pattern};
 use tenfour_daemon::config::{self, Credentials};
-use tenfour_daemon::connect::cluster_section_of;
+use tenfour_daemon::connect::read_local_cluster_section;
 use tenfour_daemon::internal_gateway::with_internal_gateway;
-use tenfour_daemon::verify::{WidthSummary, verify_widths};
+use tenfour_daemon::verify::{WidthSummary, verify_stripes};
 use tenfour_rdma::Fabric;
 use tenfour_report::stripes::all_stripes;
 
@@ -50,7 +50,7 @@ fn non_private_files(dir: &Path) -> String {
 }
 
 #[test]
-fn exit_status_reports_error_when_log_is_unwritable() {
+fn failed_command_exits_with_1_even_if_stderr_is_unwritable() {
     let dev_full = std::fs::File::options()
         .write(true)
         .open("/dev/full")
@@ -302,10 +302,10 @@ fn client_trusting_the_certificate_is_served_over_tls() {
     };
     let temp_dir = TestDirectory::new();
     let manual = include_str!("../../../docs/operations/deploying.md");
-    let text_after_command = manual
+    let text_after_openssl_prefix = manual
         .split("```sh\n")
         .find_map(|text| text.strip_prefix("openssl req -x509"));
-    let openssl_arguments = text_after_command
+    let openssl_arguments = text_after_openssl_prefix
         .and_then(|text| text.split_once("\ntenfour up"))
         .expect("the manual should contain the openssl command")
         .0;
@@ -392,7 +392,7 @@ fn client_trusting_the_certificate_is_served_over_tls() {
 }
 
 #[test]
-fn conflicting_cluster_start_is_rejected() {
+fn up_rejects_conflicting_directory_ports_node_count_and_root_keys() {
     let temp_dir = TestDirectory::new();
     let cluster = TestCluster::start(&temp_dir, 1, &["--nodes", "3"]);
     let Err(error) = TestCluster::try_start(&temp_dir, 1, &[], &[]) else {
@@ -484,8 +484,8 @@ fn objects_deleted_during_verify_are_not_reported_as_damage() {
         1,
         &["--nodes", "3", "--metadata-backup-every", "0"],
     );
-    let cluster_config =
-        cluster_section_of(&cluster.dir).expect("failed to read the cluster's configuration");
+    let cluster_config = read_local_cluster_section(&cluster.dir)
+        .expect("failed to read the cluster's configuration");
     let client = cluster.client(0, "verified");
     let verify_future = with_internal_gateway(&cluster_config, Fabric::Auto, async |gateway| {
         client.create_bucket().await?;
@@ -493,7 +493,7 @@ fn objects_deleted_during_verify_are_not_reported_as_damage() {
         client.put("deleted", Pattern::new(2, 1 << 20)).await?;
         let stripe_rows = all_stripes(gateway.metadata()).await?;
         assert_eq!(
-            verify_widths(gateway, &stripe_rows).await?,
+            verify_stripes(gateway, &stripe_rows).await?,
             WidthSummary {
                 stripes: 2,
                 full_width_stripes: 2,
@@ -515,7 +515,7 @@ fn objects_deleted_during_verify_are_not_reported_as_damage() {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         assert_eq!(
-            verify_widths(gateway, &stripe_rows).await?,
+            verify_stripes(gateway, &stripe_rows).await?,
             WidthSummary {
                 stripes: 1,
                 full_width_stripes: 1,
@@ -531,8 +531,8 @@ fn objects_deleted_during_verify_are_not_reported_as_damage() {
 fn interrupted_command_releases_its_lease() {
     let temp_dir = TestDirectory::new();
     let cluster = TestCluster::start(&temp_dir, 1, &["--nodes", "3"]);
-    let cluster_config =
-        cluster_section_of(&cluster.dir).expect("failed to read the cluster's configuration");
+    let cluster_config = read_local_cluster_section(&cluster.dir)
+        .expect("failed to read the cluster's configuration");
     let command_future = with_internal_gateway(&cluster_config, Fabric::Auto, async |_| {
         send_signal(&[std::process::id()], "-INT");
         std::future::pending::<anyhow::Result<()>>().await
@@ -604,10 +604,10 @@ fn exporter_reports_cluster_state() {
     assert_eq!(metric_value("tenfour_metadata_answers"), Some(1.0));
     // If a node was slow, its shard was written to another node. That lowers the fault tolerance
     // until repair moves the shard back.
-    let started = Instant::now();
+    let tolerance_wait_started_at = Instant::now();
     while metric_value("tenfour_nodes_that_may_be_lost") != Some(1.0) {
         assert!(
-            started.elapsed() < Duration::from_secs(60),
+            tolerance_wait_started_at.elapsed() < Duration::from_secs(60),
             "{}",
             http_get(&address, "/metrics")
         );
@@ -726,7 +726,7 @@ fn status_check_fails_if_fault_tolerance_is_too_low() {
 }
 
 #[test]
-fn users_own_their_buckets() {
+fn bucket_access_follows_user_ownership_status_and_secret_rotation() {
     let temp_dir = TestDirectory::new();
     let cluster = TestCluster::start(&temp_dir, 2, &["--nodes", "3"]);
     let run_admin = |arguments: &[&str]| {
@@ -802,10 +802,10 @@ fn users_own_their_buckets() {
             .await
             .expect("root should be able to read the object");
         run_admin(&["user", "disable", "alice"]);
-        for gateway in 0..2 {
+        for gateway_index in 0..2 {
             assert!(
                 is_denied(
-                    client_for(gateway, "alice", "a-secret-of-sixteen")
+                    client_for(gateway_index, "alice", "a-secret-of-sixteen")
                         .get_bytes("key", None)
                         .await
                 ),
@@ -828,15 +828,15 @@ fn users_own_their_buckets() {
                 .to_owned()
         };
         let new_secret = rotate_secret("alice");
-        for gateway in 0..2 {
-            let old_secret_result = client_for(gateway, "alice", "a-secret-of-sixteen")
+        for gateway_index in 0..2 {
+            let old_secret_result = client_for(gateway_index, "alice", "a-secret-of-sixteen")
                 .get_bytes("key", None)
                 .await;
             assert!(
                 is_denied(old_secret_result),
                 "the old secret must be rejected after the rotation"
             );
-            let alice_client = client_for(gateway, "alice", &new_secret);
+            let alice_client = client_for(gateway_index, "alice", &new_secret);
             alice_client
                 .get_compare("key", &Pattern::new(1, 10))
                 .await

@@ -12,7 +12,7 @@ use tenfour_client::{ClientError, S3};
 use tenfour_daemon::config::{self, Credentials};
 
 /// How long the helpers wait for a cluster to stop, or for a retried operation to succeed.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Allows only one cluster at a time: a cluster has 18 processes, and test machines are small.
 static CLUSTER_LOCK: Mutex<()> = Mutex::new(());
 
@@ -35,7 +35,7 @@ pub struct TestCluster {
 /// A temporary directory for one test. This value holds `CLUSTER_LOCK` until dropped, so that no
 /// other test in this binary starts a cluster meanwhile.
 pub struct TestDirectory {
-    _guard: MutexGuard<'static, ()>,
+    _cluster_lock_guard: MutexGuard<'static, ()>,
     dir: TempDir,
 }
 
@@ -43,7 +43,7 @@ impl TestDirectory {
     pub fn new() -> Self {
         let guard = CLUSTER_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
         Self {
-            _guard: guard,
+            _cluster_lock_guard: guard,
             dir: tempfile::tempdir().expect("a temporary directory"),
         }
     }
@@ -190,7 +190,7 @@ impl TestCluster {
         drop(self.child.stdin.take());
         let started_at = Instant::now();
         while matches!(self.child.try_wait(), Ok(None)) {
-            if started_at.elapsed() > TIMEOUT {
+            if started_at.elapsed() > WAIT_TIMEOUT {
                 let _ = self.child.kill();
             }
             std::thread::sleep(Duration::from_millis(20));
@@ -260,13 +260,13 @@ pub fn send_signal(pids: &[u32], signal_flag: &str) {
 }
 
 /// Removes the directory of a running process, which may still be creating files in it.
-pub fn wipe(dir: &Path) {
+pub fn remove_dir_of_running_process(dir: &Path) {
     let renamed_dir = dir.with_extension("wiped");
     std::fs::rename(dir, &renamed_dir).expect("failed to rename the directory");
     let started_at = Instant::now();
     while let Err(error) = std::fs::remove_dir_all(&renamed_dir) {
         assert!(
-            started_at.elapsed() < TIMEOUT,
+            started_at.elapsed() < WAIT_TIMEOUT,
             "{}: {error}",
             renamed_dir.display()
         );
@@ -275,12 +275,12 @@ pub fn wipe(dir: &Path) {
 
 /// Retries `attempt` until it succeeds. Needed because requests can fail during a metadata leader
 /// election.
-pub async fn eventually<T>(attempt: impl AsyncFn() -> Result<T, ClientError>) -> T {
+pub async fn retry_until_success<T>(attempt: impl AsyncFn() -> Result<T, ClientError>) -> T {
     let started_at = Instant::now();
     loop {
         match attempt().await {
             Ok(value) => return value,
-            Err(error) => assert!(started_at.elapsed() < TIMEOUT, "{error}"),
+            Err(error) => assert!(started_at.elapsed() < WAIT_TIMEOUT, "{error}"),
         }
     }
 }

@@ -5,7 +5,7 @@ use crate::common::{TestCluster, TestDirectory, block_on, python_tool, tenfour_b
 use std::process::Command;
 use tenfour_client::Pattern;
 
-fn transport_header(cluster: &TestCluster, key: &str) -> String {
+fn get_transport_header(cluster: &TestCluster, key: &str) -> String {
     let client = cluster.client(0, "moved");
     let response = block_on(async move { client.get(key, None).await.expect("get") });
     response.headers()["x-tenfour-transport"]
@@ -30,7 +30,7 @@ fn put_and_verify(cluster: &TestCluster, key: &str) {
     });
 }
 
-fn status(cluster: &TestCluster) -> serde_json::Value {
+fn status_json(cluster: &TestCluster) -> serde_json::Value {
     let output = Command::new(tenfour_binary())
         .args(["status", "--json", "--data"])
         .arg(&cluster.dir)
@@ -51,10 +51,10 @@ fn transport_used_is_reported() {
         );
         put_and_verify(&cluster, "object");
         assert_eq!(
-            transport_header(&cluster, "object"),
+            get_transport_header(&cluster, "object"),
             format!("http; fabric={expected_transport}")
         );
-        let counters = &status(&cluster)["gateways"];
+        let counters = &status_json(&cluster)["gateways"];
         let counter_value = |name: String| counters[name].as_u64().expect("a counter");
         assert!(
             counter_value(format!("{expected_transport}_stored_shards")) >= 12,

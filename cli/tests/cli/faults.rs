@@ -131,27 +131,27 @@ fn duplicate_gateway_name_is_reported() {
 
 /// Returns each failpoint, with the content that the object must have after a crash there. `NAME:N`
 /// crashes the Nth time that the failpoint is reached.
-fn crash_points() -> Vec<(String, ExpectedVersion)> {
+fn crash_points() -> Vec<(String, ExpectedContent)> {
     let pre_commit_points = failpoints::NAMES
         .iter()
         .take_while(|name| **name != failpoints::COMMITTING);
-    let mut crash_cases: Vec<(String, ExpectedVersion)> = pre_commit_points
-        .map(|name| ((*name).to_owned(), ExpectedVersion::Old))
+    let mut crash_cases: Vec<(String, ExpectedContent)> = pre_commit_points
+        .map(|name| ((*name).to_owned(), ExpectedContent::Old))
         .collect();
     crash_cases.extend((1..=15).map(|occurrence| {
         (
             format!("{}:{occurrence}", failpoints::SENDING),
-            ExpectedVersion::Old,
+            ExpectedContent::Old,
         )
     }));
-    crash_cases.push((format!("{}:2", failpoints::DURABLE), ExpectedVersion::Old));
-    crash_cases.push((failpoints::COMMITTING.to_owned(), ExpectedVersion::Either));
-    crash_cases.push((failpoints::COMMITTED.to_owned(), ExpectedVersion::New));
+    crash_cases.push((format!("{}:2", failpoints::DURABLE), ExpectedContent::Old));
+    crash_cases.push((failpoints::COMMITTING.to_owned(), ExpectedContent::Either));
+    crash_cases.push((failpoints::COMMITTED.to_owned(), ExpectedContent::New));
     crash_cases
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum ExpectedVersion {
+enum ExpectedContent {
     Old,
     New,
     Either,
@@ -168,16 +168,16 @@ fn put_is_atomic_at_every_gateway_crash_point() {
             .await
             .expect("failed to create the bucket");
         for (index, (failpoint, expected_version)) in crash_points().into_iter().enumerate() {
-            let (replaced_key, created_key) =
+            let (overwritten_key, created_key) =
                 (format!("replaced-{index}"), format!("created-{index}"));
             let old_content = Pattern::new(index as u64, 70_000);
             let new_content = Pattern::new(1000 + index as u64, OBJECT_BYTES);
             client
-                .put(&replaced_key, old_content)
+                .put(&overwritten_key, old_content)
                 .await
                 .expect("failed to store the first version");
             for (key, previous_content) in
-                [(&replaced_key, Some(&old_content)), (&created_key, None)]
+                [(&overwritten_key, Some(&old_content)), (&created_key, None)]
             {
                 let gateway = CrashingGateway::start(&cluster, &test_dir, &failpoint);
                 let credentials = &cluster.credentials;
@@ -203,8 +203,8 @@ fn put_is_atomic_at_every_gateway_crash_point() {
                     .await
                     .unwrap_or_else(|error| panic!("{failpoint}: {key}: {error}"));
                 assert!(
-                    expected_version == ExpectedVersion::Either
-                        || (expected_version == ExpectedVersion::New) == is_new_version,
+                    expected_version == ExpectedContent::Either
+                        || (expected_version == ExpectedContent::New) == is_new_version,
                     "{failpoint}: {key}: is_new_version is {is_new_version}, but the expected version is \
                      {expected_version:?}"
                 );
@@ -219,7 +219,7 @@ fn put_is_atomic_at_every_gateway_crash_point() {
                 // The crashed gateway's commit may still take effect between the read and the
                 // listing.
                 let may_still_commit =
-                    expected_version == ExpectedVersion::Either && !is_new_version;
+                    expected_version == ExpectedContent::Either && !is_new_version;
                 assert!(
                     listing
                         == if is_new_version {
@@ -295,9 +295,9 @@ fn flushes_of_all_shards_precede_the_response() {
     block_on(client.put("warm", Pattern::new(1, 5000))).expect("put");
     let node_pids = cluster.pids("node");
     assert_eq!(node_pids.len(), 14);
-    for bytes in [1, 5000, 3 << 20] {
-        let shard_count =
-            Shape::cheapest(&(Shape::NARROWEST..=Shape::FULL), bytes as usize).total_shards();
+    for object_bytes in [1, 5000, 3 << 20] {
+        let shard_count = Shape::cheapest(&(Shape::NARROWEST..=Shape::FULL), object_bytes as usize)
+            .total_shards();
         let log_path = test_dir.path().join("strace.log");
         let mut strace_command = Command::new("strace");
         strace_command
@@ -312,7 +312,7 @@ fn flushes_of_all_shards_precede_the_response() {
             .expect("strace");
         wait_until_traced(&node_pids);
         let started_at = unix_time_seconds();
-        block_on(client.put("traced", Pattern::new(2, bytes))).expect("put");
+        block_on(client.put("traced", Pattern::new(2, object_bytes))).expect("put");
         let responded_at = unix_time_seconds();
         Command::new("kill")
             .args(["-INT", &strace.id().to_string()])
@@ -324,7 +324,7 @@ fn flushes_of_all_shards_precede_the_response() {
         // Background work may make nodes flush that hold no shard of this object.
         assert!(
             flushed_count >= shard_count,
-            "PUT of {bytes} bytes: expected {shard_count} nodes to flush between {started_at} and {responded_at}:\n{trace}"
+            "PUT of {object_bytes} bytes: expected {shard_count} nodes to flush between {started_at} and {responded_at}:\n{trace}"
         );
     }
 }

@@ -35,7 +35,7 @@ sed -i "s/^capacity = .*/capacity = \"$size\"/" "$4"
 exec "$@"
 "#;
 
-fn object(number: u64) -> (String, Pattern) {
+fn object_key_and_content(number: u64) -> (String, Pattern) {
     (
         format!("object-{number}"),
         Pattern::new(number, OBJECT_SIZES[(number / CLIENT_COUNT % 3) as usize]),
@@ -45,8 +45,10 @@ fn object(number: u64) -> (String, Pattern) {
 /// Stores objects until the cluster is full, and returns the numbers of the acknowledged ones.
 async fn fill_cluster(client: S3, first_number: u64) -> Vec<u64> {
     let (mut stored_numbers, mut rejection_count) = (Vec::new(), 0);
-    for number in (0..OBJECTS_PER_CLIENT_MAX).map(|round| first_number + round * CLIENT_COUNT) {
-        let (key, body) = object(number);
+    for number in
+        (0..OBJECTS_PER_CLIENT_MAX).map(|object_index| first_number + object_index * CLIENT_COUNT)
+    {
+        let (key, body) = object_key_and_content(number);
         match client.put(&key, body).await {
             Ok(_) => stored_numbers.push(number),
             Err(ClientError::Status { status, text }) if status.as_u16() == 507 => {
@@ -112,7 +114,7 @@ fn full_cluster_of_unequal_disks_survives_any_two_node_losses() {
     });
     let stored_bytes: u64 = stored_numbers
         .iter()
-        .map(|number| object(*number).1.len())
+        .map(|number| object_key_and_content(*number).1.len())
         .sum();
     println!(
         "{} objects of {} MiB in {:?}",
@@ -146,26 +148,29 @@ fn full_cluster_of_unequal_disks_survives_any_two_node_losses() {
     let free_bytes = capacity_and_used
         .map(|(capacity, used)| capacity - used)
         .expect("the status should report capacity and used bytes");
-    let usable_bytes = status["space"]["object_bytes_left"]
+    let object_bytes_left = status["space"]["object_bytes_left"]
         .as_u64()
         .expect("a number");
     assert!(
-        free_bytes > 100 << 20 && usable_bytes < free_bytes / 3,
+        free_bytes > 100 << 20 && object_bytes_left < free_bytes / 3,
         "free space that is confined to the three large disks must not count as usable: {status:#}"
     );
 
     // Most cases pause nodes with large disks (12 to 14), since those hold the most shards.
-    for stopped_nodes in [&[13][..], &[2], &[12, 14], &[6, 13]] {
-        let pids = cluster.node_pids(stopped_nodes);
-        assert_eq!(pids.len(), stopped_nodes.len());
+    for paused_nodes in [&[13][..], &[2], &[12, 14], &[6, 13]] {
+        let pids = cluster.node_pids(paused_nodes);
+        assert_eq!(pids.len(), paused_nodes.len());
         send_signal(&pids, "-STOP");
         block_on(async {
-            for (key, body) in stored_numbers.iter().map(|number| object(*number)) {
+            for (key, body) in stored_numbers
+                .iter()
+                .map(|number| object_key_and_content(*number))
+            {
                 client
                     .get_compare(&key, &body)
                     .await
                     .unwrap_or_else(|error| {
-                        panic!("failed to read {key} with nodes {stopped_nodes:?} stopped: {error}")
+                        panic!("failed to read {key} with nodes {paused_nodes:?} stopped: {error}")
                     });
             }
         });

@@ -3,8 +3,8 @@
 //! minimum. A further test moves a metadata replica.
 
 use crate::common::{
-    ChildGuard, TestCluster, TestDirectory, block_on, eventually, first_free_port, send_signal,
-    tenfour_binary,
+    ChildGuard, TestCluster, TestDirectory, block_on, first_free_port, retry_until_success,
+    send_signal, tenfour_binary,
 };
 use std::fs::File;
 use std::net::SocketAddr;
@@ -20,7 +20,7 @@ const OBJECT_COUNT: u64 = 200;
 const MOVED_RATIO_MAX: f64 = 1.3;
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-fn objects() -> impl Iterator<Item = (String, Pattern)> {
+fn test_objects() -> impl Iterator<Item = (String, Pattern)> {
     (0..OBJECT_COUNT).map(|number| {
         let object_bytes = [0, 700, 20_000, 300_000, 1 << 20][(number % 5) as usize] + number;
         (
@@ -127,7 +127,7 @@ async fn run_load(client: &S3, stop_flag: &AtomicBool, completed_rounds: &Atomic
 }
 
 async fn verify_objects(client: &S3) {
-    for (key, pattern) in objects() {
+    for (key, pattern) in test_objects() {
         client.get_compare(&key, &pattern).await.expect(&key);
     }
 }
@@ -148,17 +148,17 @@ fn objects_survive_node_add_drain_and_replace_under_load() {
             .create_bucket()
             .await
             .expect("failed to create the bucket");
-        for (key, pattern) in objects() {
+        for (key, pattern) in test_objects() {
             client.put(&key, pattern).await.expect(&key);
         }
     });
-    let stored_bytes: f64 = objects()
+    let stored_shard_bytes: f64 = test_objects()
         .map(|(_, pattern)| total_shard_bytes(pattern.len()))
         .sum();
     let (stop_flag, completed_rounds) = (AtomicBool::new(false), AtomicU64::new(0));
     std::thread::scope(|scope| {
         scope.spawn(|| block_on(run_load(&client, &stop_flag, &completed_rounds)));
-        let stop_guard = StopOnDrop(&stop_flag);
+        let stop_guard = StopLoadOnDrop(&stop_flag);
 
         let started_at = Instant::now();
         let add_output = run_admin_node(&cluster, &["add", "--count", "12"]);
@@ -171,7 +171,7 @@ fn objects_survive_node_add_drain_and_replace_under_load() {
             status_after_growth["nodes_that_may_be_lost"], 4,
             "each stripe's 14 shards should be on 14 different nodes: {status_after_growth:#}"
         );
-        let moved_ratio = moved_bytes(&status_after_growth) / (stored_bytes * 12.0 / 15.0);
+        let moved_ratio = moved_bytes(&status_after_growth) / (stored_shard_bytes * 12.0 / 15.0);
         eprintln!(
             "grew from 3 to 15 nodes in {:.1?}; moved {moved_ratio:.2} times the minimum bytes",
             started_at.elapsed()
@@ -194,7 +194,7 @@ fn objects_survive_node_add_drain_and_replace_under_load() {
         run_admin_node(&cluster, &["drain", "2", "--wait"]);
         let status_after_drain = wait_until_settled(&cluster);
         let moved_ratio = (moved_bytes(&status_after_drain) - moved_bytes(&status_after_growth))
-            / (stored_bytes / 15.0);
+            / (stored_shard_bytes / 15.0);
         eprintln!(
             "drained one node in {:.1?}; moved {moved_ratio:.2} times the minimum bytes",
             started_at.elapsed()
@@ -207,12 +207,12 @@ fn objects_survive_node_add_drain_and_replace_under_load() {
         assert!(error_text.contains("survive the loss of"), "{error_text}");
 
         // Take a new baseline, since the total no longer includes the removed node's counters.
-        let baseline_bytes = moved_bytes(&status(&cluster));
+        let moved_bytes_before_replacement = moved_bytes(&status(&cluster));
         let started_at = Instant::now();
         run_admin_node(&cluster, &["replace", "3", "--wait"]);
         let status_after_replacement = wait_until_settled(&cluster);
-        let moved_ratio =
-            (moved_bytes(&status_after_replacement) - baseline_bytes) / (stored_bytes / 14.0);
+        let moved_ratio = (moved_bytes(&status_after_replacement) - moved_bytes_before_replacement)
+            / (stored_shard_bytes / 14.0);
         eprintln!(
             "replaced one node in {:.1?}; moved {moved_ratio:.2} times the minimum bytes",
             started_at.elapsed()
@@ -235,7 +235,7 @@ fn objects_survive_node_add_drain_and_replace_under_load() {
 }
 
 #[test]
-fn remotely_removed_node_is_not_restarted() {
+fn node_removed_without_data_dir_option_is_not_restarted() {
     let temp_dir = TestDirectory::new();
     let cluster = TestCluster::start(&temp_dir, 1, &["--nodes", "3"]);
     run_admin_node(&cluster, &["add", "--hold"]);
@@ -274,7 +274,7 @@ fn metadata_replica_moves_to_another_machine() {
     let temp_dir = TestDirectory::new();
     let cluster = TestCluster::start(&temp_dir, 1, &["--nodes", "1"]);
     let client = cluster.client(0, "moved");
-    let (key, pattern) = objects().nth(2).expect("an object");
+    let (key, pattern) = test_objects().nth(2).expect("an object");
     block_on(async {
         client
             .create_bucket()
@@ -348,8 +348,8 @@ fn metadata_replica_moves_to_another_machine() {
     );
     send_signal(&cluster.pids_by_name("meta-2"), "-STOP");
     block_on(async {
-        eventually(async || client.get_compare(&key, &pattern).await).await;
-        eventually(async || client.put("after", pattern).await).await;
+        retry_until_success(async || client.get_compare(&key, &pattern).await).await;
+        retry_until_success(async || client.put("after", pattern).await).await;
     });
     send_signal(
         &[
@@ -362,9 +362,9 @@ fn metadata_replica_moves_to_another_machine() {
 }
 
 /// Stops the client load when dropped, so that the load thread exits even if the test fails.
-struct StopOnDrop<'a>(&'a AtomicBool);
+struct StopLoadOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for StopOnDrop<'_> {
+impl Drop for StopLoadOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }

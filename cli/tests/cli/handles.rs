@@ -19,14 +19,17 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Stores the object `model` in the bucket `models`, and connects to the first gateway.
 async fn store_and_connect(cluster: &TestCluster, provider: Provider) -> Client {
-    let bucket = cluster.client(0, "models");
-    bucket.create_bucket().await.unwrap();
-    bucket
+    let s3_client = cluster.client(0, "models");
+    s3_client.create_bucket().await.unwrap();
+    s3_client
         .put("model", Pattern::new(1, OBJECT_BYTES))
         .await
         .unwrap();
-    let gateway: GatewayFile = config::read(&cluster.dir.join("gateway-1/config.toml")).unwrap();
-    let listeners = Fabric::Auto.listen_endpoints(&gateway.rdma_listen).unwrap();
+    let gateway_config: GatewayFile =
+        config::read(&cluster.dir.join("gateway-1/config.toml")).unwrap();
+    let listeners = Fabric::Auto
+        .listen_endpoints(&gateway_config.rdma_listen)
+        .unwrap();
     let endpoints = listeners.into_iter().map(|listener| listener.endpoint);
     let credentials = &cluster.credentials;
     let mut config = ClientConfig::new(&credentials.access_key, &credentials.secret_key);
@@ -36,7 +39,7 @@ async fn store_and_connect(cluster: &TestCluster, provider: Provider) -> Client 
     Client::connect(config).await.unwrap()
 }
 
-async fn open(cluster: &TestCluster, provider: Provider) -> ObjectHandle {
+async fn open_and_load_object(cluster: &TestCluster, provider: Provider) -> ObjectHandle {
     let client = store_and_connect(cluster, provider).await;
     let handle = client
         .open("models", "model", &OpenOptions::default())
@@ -46,7 +49,7 @@ async fn open(cluster: &TestCluster, provider: Provider) -> ObjectHandle {
     handle
 }
 
-async fn assert_reads(handle: &ObjectHandle) {
+async fn assert_reads_match_content(handle: &ObjectHandle) {
     let content = Pattern::new(1, OBJECT_BYTES);
     let small_ranges = (0..100).map(|index| (index * 30_011, 4096));
     for (offset, length) in small_ranges.chain([(0, OBJECT_BYTES as usize)]) {
@@ -71,12 +74,12 @@ pub async fn assert_fallback_on_old_gateway(cluster: &TestCluster) {
     assert_eq!(results[1].as_ref().unwrap_err().code(), Some("NoSuchKey"));
     let handle = results[0].as_ref().unwrap();
     assert_eq!(handle.mode(), ReadMode::Unpinned);
-    assert_reads(handle).await;
+    assert_reads_match_content(handle).await;
     let error = handle.load().await.unwrap_err();
     assert_eq!(error.code(), Some("OneSidedUnavailable"));
 
-    let bucket = cluster.client(0, "models");
-    bucket.put("model", Pattern::new(2, 100)).await.unwrap();
+    let s3_client = cluster.client(0, "models");
+    s3_client.put("model", Pattern::new(2, 100)).await.unwrap();
     let error = handle.read_at(0, &mut [0; 1]).await.unwrap_err();
     assert_eq!(error.code(), Some("StaleHandle"));
     client.disconnect().await;
@@ -106,15 +109,19 @@ fn assert_metrics_of_one_handle(cluster: &TestCluster) {
     }
 }
 
-async fn assert_reads_while_paused(cluster: &TestCluster, handle: &ObjectHandle, mode: ReadMode) {
+async fn assert_reads_while_gateway_is_paused(
+    cluster: &TestCluster,
+    handle: &ObjectHandle,
+    expected_mode: ReadMode,
+) {
     let gateway_pids = cluster.pids("gateway");
     send_signal(&gateway_pids, "-STOP");
-    let result = timeout(TIMEOUT, assert_reads(handle)).await;
+    let result = timeout(TIMEOUT, assert_reads_match_content(handle)).await;
     let stat = std::fs::read_to_string(format!("/proc/{}/stat", gateway_pids[0])).unwrap();
     send_signal(&gateway_pids, "-CONT");
     result.expect("one-sided reads must not need the gateway's CPU");
     assert!(stat.contains(") T "), "the gateway was not stopped: {stat}");
-    assert_eq!(handle.mode(), mode);
+    assert_eq!(handle.mode(), expected_mode);
 }
 
 async fn wait_for_status(cluster: &TestCluster, condition: impl Fn(&str) -> bool) {
@@ -142,24 +149,26 @@ fn mapped_reads_survive_a_paused_and_a_killed_gateway() {
     );
     let cluster = TestCluster::start(&dir, 1, &["--nodes", "3", "--rdma", &address]);
     block_on(async {
-        let handle = open(&cluster, Provider::Shm).await;
+        let handle = open_and_load_object(&cluster, Provider::Shm).await;
         wait_for_status(&cluster, |text| {
             text.contains("1 of 65536 handles, 3MiB of")
         })
         .await;
         assert_metrics_of_one_handle(&cluster);
-        assert_reads_while_paused(&cluster, &handle, ReadMode::Mapped).await;
+        assert_reads_while_gateway_is_paused(&cluster, &handle, ReadMode::Mapped).await;
 
         send_signal(&cluster.pids("gateway"), "-KILL");
-        let wait_for_mapping = async |is_mapped| {
+        let wait_for_mapped_state = async |is_mapped| {
             while (handle.mode() == ReadMode::Mapped) != is_mapped {
                 sleep(Duration::from_millis(10)).await;
             }
         };
-        timeout(TIMEOUT, wait_for_mapping(false)).await.unwrap();
-        assert_reads(&handle).await;
-        timeout(TIMEOUT, wait_for_mapping(true)).await.unwrap();
-        assert_reads(&handle).await;
+        timeout(TIMEOUT, wait_for_mapped_state(false))
+            .await
+            .unwrap();
+        assert_reads_match_content(&handle).await;
+        timeout(TIMEOUT, wait_for_mapped_state(true)).await.unwrap();
+        assert_reads_match_content(&handle).await;
 
         handle.close().await;
         wait_for_status(&cluster, |text| {
@@ -186,8 +195,8 @@ mod verbs {
         let dir = TestDirectory::new();
         let cluster = TestCluster::start(&dir, 1, &arguments);
         block_on(async {
-            let handle = open(&cluster, Provider::Verbs).await;
-            assert_reads_while_paused(&cluster, &handle, ReadMode::RdmaRead).await;
+            let handle = open_and_load_object(&cluster, Provider::Verbs).await;
+            assert_reads_while_gateway_is_paused(&cluster, &handle, ReadMode::RdmaRead).await;
             handle.close().await;
         });
         cluster.stop();

@@ -4,8 +4,8 @@
 mod health;
 
 use crate::common::{
-    ChildGuard, TestCluster, TestDirectory, block_on, eventually, first_free_port, send_signal,
-    tenfour_binary, wipe,
+    ChildGuard, TestCluster, TestDirectory, block_on, first_free_port,
+    remove_dir_of_running_process, retry_until_success, send_signal, tenfour_binary,
 };
 use std::fs::Permissions;
 use std::os::unix::fs::{FileExt, PermissionsExt};
@@ -14,7 +14,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 use tenfour_client::Pattern;
 use tenfour_daemon::config::{self, DiskSection, NodeFile};
-use tenfour_daemon::connect::{cluster_section_of, connect};
+use tenfour_daemon::connect::{connect, read_local_cluster_section};
 use tenfour_daemon::process::READY_LINE;
 use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_placement::NodeState;
@@ -27,7 +27,7 @@ const REPAIR_TIMEOUT: Duration = Duration::from_secs(90);
 const OBJECT_COUNT: u64 = 24;
 
 /// Returns test objects whose sizes range from empty to more than one stripe.
-fn objects() -> Vec<(String, Pattern)> {
+fn test_objects() -> Vec<(String, Pattern)> {
     (0..OBJECT_COUNT)
         .map(|number| {
             let object_bytes =
@@ -58,7 +58,7 @@ fn is_fully_redundant(status: &serde_json::Value) -> bool {
     status["groups"] == status["groups_at_full_width"] && status["stripes_below_full_width"] == 0
 }
 
-fn wait_until(
+fn wait_for_status(
     cluster: &TestCluster,
     description: &str,
     condition: impl Fn(&serde_json::Value) -> bool,
@@ -87,24 +87,24 @@ fn data_survives_four_node_failures_after_wiped_node_is_repaired() {
             .create_bucket()
             .await
             .expect("failed to create the bucket");
-        for (key, pattern) in objects() {
+        for (key, pattern) in test_objects() {
             client.put(&key, pattern).await.expect(&key);
         }
     });
-    let status_before = wait_until(
+    let status_before = wait_for_status(
         &cluster,
         "the cluster is initially healthy",
         is_fully_redundant,
     );
-    wipe(&cluster.dir.join("node-05"));
-    wait_until(&cluster, "the wiped node is detected", |status| {
+    remove_dir_of_running_process(&cluster.dir.join("node-05"));
+    wait_for_status(&cluster, "the wiped node is detected", |status| {
         status["stripes_below_full_width"].as_u64() > Some(0)
             && status["worst_stripe_survives"] == 3
             || status["repair"]["shards_rebuilt"].as_u64() > Some(0)
     });
     // Also wait until the count of rebuilt shards is above zero. Nodes report it only with their
     // next heartbeat.
-    let status_after = wait_until(&cluster, "repair has finished", |status| {
+    let status_after = wait_for_status(&cluster, "repair has finished", |status| {
         is_fully_redundant(status) && status["repair"]["shards_rebuilt"].as_u64() > Some(0)
     });
     assert!(status_after["epoch"].as_u64() > status_before["epoch"].as_u64());
@@ -121,15 +121,15 @@ fn data_survives_four_node_failures_after_wiped_node_is_repaired() {
 
     // With four other nodes paused, only ten shards of each stripe are reachable, so reads need the
     // shards that were rebuilt on node 5.
-    let stopped_pids: Vec<u32> = cluster.node_pids(&[1, 2, 3, 4]);
-    assert_eq!(stopped_pids.len(), 4);
-    send_signal(&stopped_pids, "-STOP");
+    let paused_pids: Vec<u32> = cluster.node_pids(&[1, 2, 3, 4]);
+    assert_eq!(paused_pids.len(), 4);
+    send_signal(&paused_pids, "-STOP");
     block_on(async {
-        for (key, pattern) in objects() {
+        for (key, pattern) in test_objects() {
             client.get_compare(&key, &pattern).await.expect(&key);
         }
     });
-    send_signal(&stopped_pids, "-CONT");
+    send_signal(&paused_pids, "-CONT");
 }
 
 #[test]
@@ -161,7 +161,7 @@ fn cluster_starts_despite_damaged_disk_and_failing_node() {
         log_text.contains("without one of its nodes: node-06"),
         "{log_text}"
     );
-    wait_until(
+    wait_for_status(
         &cluster,
         "node-05 is up, and its damaged directory was moved aside",
         |status| {
@@ -180,7 +180,7 @@ fn cluster_starts_despite_damaged_disk_and_failing_node() {
             .await
             .expect("put");
     });
-    wait_until(&cluster, "shards are rebuilt", |status| {
+    wait_for_status(&cluster, "shards are rebuilt", |status| {
         status["repair"]["shards_rebuilt"].as_u64() > Some(0)
     });
 }
@@ -209,7 +209,8 @@ fn node_marked_out_stays_idle_until_returned_to_service() {
             .expect("failed to create the bucket");
         client.put("before", body).await.expect("put");
         let metadata = connect(
-            &cluster_section_of(&cluster.dir).expect("failed to read the cluster's configuration"),
+            &read_local_cluster_section(&cluster.dir)
+                .expect("failed to read the cluster's configuration"),
         )
         .await
         .expect("failed to connect to the metadata service");
@@ -237,7 +238,7 @@ fn node_marked_out_stays_idle_until_returned_to_service() {
             .success()
     );
     wait_for_log("was returned to service");
-    wait_until(
+    wait_for_status(
         &cluster,
         "node 7 is up and no stripe is degraded",
         |status| is_fully_redundant(status) && status["nodes"][6]["state"] == "up",
@@ -253,7 +254,7 @@ fn node_marked_out_stays_idle_until_returned_to_service() {
 }
 
 #[test]
-fn node_handles_missing_unmounted_and_renumbered_disks() {
+fn node_handles_unmounted_disks_address_change_and_duplicate_id() {
     let temp_dir = TestDirectory::new();
     let cluster = TestCluster::start(&temp_dir, 1, &["--nodes", "1"]);
     let [
@@ -334,13 +335,13 @@ fn node_handles_missing_unmounted_and_renumbered_disks() {
     stop_node(node);
 }
 
-fn disk_section(id: u32, dir: &Path, capacity: u64) -> DiskSection {
-    let (dir, capacity) = (dir.join("tenfour"), ByteSize(capacity));
+fn disk_section(id: u32, dir: &Path, capacity_bytes: u64) -> DiskSection {
+    let (dir, capacity_bytes) = (dir.join("tenfour"), ByteSize(capacity_bytes));
     DiskSection {
         id,
         automatic_id: false,
         dir,
-        capacity: Some(capacity),
+        capacity: Some(capacity_bytes),
         replace_lost: false,
     }
 }
@@ -409,7 +410,7 @@ fn node_is_up_while_slow_disk_is_still_opening() {
         tenfour_binary(),
     ]);
     let strace = start_node(strace_command);
-    let status = wait_until(&cluster, "the slow disk is reported as offline", |status| {
+    let status = wait_for_status(&cluster, "the slow disk is reported as offline", |status| {
         status["nodes"][1]["state"] == "up"
             && status["disks_out"]
                 .as_array()
@@ -460,7 +461,7 @@ fn wiped_replica_rejoins_so_metadata_survives_another_replica_failure() {
             .expect("failed to create the bucket");
         client.put("before", body).await.expect("put");
     });
-    wipe(&cluster.dir.join("meta-2"));
+    remove_dir_of_running_process(&cluster.dir.join("meta-2"));
     let started_at = Instant::now();
     while !cluster
         .log("meta-2")
@@ -481,20 +482,20 @@ fn wiped_replica_rejoins_so_metadata_survives_another_replica_failure() {
         let groups = status["metadata_groups"].as_array().expect("groups");
         groups.iter().all(|group| group["voters"] == "3 of 3")
     };
-    wait_until(
+    wait_for_status(
         &cluster,
         "every metadata group has three voters",
         has_all_voters,
     );
     // Pause a replica that was not wiped, so that a majority requires the rejoined replica.
-    let stopped_pids = cluster.pids_by_name("meta-3");
-    send_signal(&stopped_pids, "-STOP");
+    let paused_pids = cluster.pids_by_name("meta-3");
+    send_signal(&paused_pids, "-STOP");
     block_on(async {
-        eventually(async || client.get_compare("before", &body).await).await;
-        eventually(async || client.put("after", body).await).await;
+        retry_until_success(async || client.get_compare("before", &body).await).await;
+        retry_until_success(async || client.put("after", body).await).await;
         client.get_compare("after", &body).await.expect("get");
     });
-    send_signal(&stopped_pids, "-CONT");
+    send_signal(&paused_pids, "-CONT");
 }
 
 /// Simulates bit rot by flipping a bit in every third 4 KiB block of a disk's segments, skipping
@@ -543,11 +544,13 @@ fn bit_rot_is_repaired_on_read_whether_node_or_gateway_verifies() {
                 .expect("failed to create the bucket");
             client.put("object", body).await.expect("put");
         });
-        for node in 2..=5 {
-            assert!(corrupt_segments(&cluster.dir.join(format!("node-{node:02}/target"))) > 20);
+        for node_number in 2..=5 {
+            assert!(
+                corrupt_segments(&cluster.dir.join(format!("node-{node_number:02}/target"))) > 20
+            );
         }
         block_on(async { client.get_compare("object", &body).await.expect("get") });
-        wait_until(
+        wait_for_status(
             &cluster,
             "the corrupt shards are detected and rebuilt",
             |status| {
@@ -574,7 +577,7 @@ fn scrub_finds_and_repairs_bit_rot_on_four_nodes() {
             .create_bucket()
             .await
             .expect("failed to create the bucket");
-        for (key, pattern) in objects() {
+        for (key, pattern) in test_objects() {
             client.put(&key, pattern).await.expect(&key);
         }
     });
@@ -583,7 +586,7 @@ fn scrub_finds_and_repairs_bit_rot_on_four_nodes() {
             .as_u64()
             .expect("a number")
     };
-    let initial_rebuilt_count = rebuilt_shard_count(&wait_until(
+    let initial_rebuilt_count = rebuilt_shard_count(&wait_for_status(
         &cluster,
         "the cluster is initially healthy",
         is_fully_redundant,
@@ -595,16 +598,16 @@ fn scrub_finds_and_repairs_bit_rot_on_four_nodes() {
         flip_counts.iter().all(|count| *count > 20),
         "{flip_counts:?}"
     );
-    let run_admin = |command: &str| {
+    let run_admin = |admin_command: &str| {
         let output = Command::new(tenfour_binary())
-            .args(["admin", command, "--data"])
+            .args(["admin", admin_command, "--data"])
             .arg(&cluster.dir)
             .output();
-        let output = output.expect(command);
+        let output = output.expect(admin_command);
         let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
         assert!(
             output.status.success(),
-            "{command}: {stdout}{}",
+            "{admin_command}: {stdout}{}",
             String::from_utf8_lossy(&output.stderr)
         );
         stdout

@@ -4,7 +4,8 @@
 //! that file. Mounting requires root.
 
 use crate::common::{
-    ChildGuard, TestDirectory, block_on, eventually, first_free_port, send_signal, tenfour_binary,
+    ChildGuard, TestDirectory, block_on, first_free_port, retry_until_success, send_signal,
+    tenfour_binary,
 };
 use std::fs::File;
 use std::io::{Read, Write};
@@ -18,17 +19,17 @@ use tenfour_client::{Pattern, S3};
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// Shell script that bind-mounts its first two arguments over `/etc/hosts` and
 /// `/etc/nsswitch.conf`, and then executes the remaining arguments.
-const NAMESPACE_SCRIPT: &str = "mount --bind \"$0\" /etc/hosts && mount --bind \"$1\" /etc/nsswitch.conf && shift && exec \
+const BIND_MOUNT_SCRIPT: &str = "mount --bind \"$0\" /etc/hosts && mount --bind \"$1\" /etc/nsswitch.conf && shift && exec \
      \"$@\"";
 
 /// The files of a cluster whose processes use a private hosts file, and the first of the processes'
 /// three consecutive ports (metadata replica, node, gateway).
-struct HostFiles {
+struct NamedHostCluster {
     dir: TestDirectory,
     first_port: u16,
 }
 
-impl HostFiles {
+impl NamedHostCluster {
     fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
@@ -52,7 +53,7 @@ impl HostFiles {
             "private",
             "sh",
             "-c",
-            NAMESPACE_SCRIPT,
+            BIND_MOUNT_SCRIPT,
         ]);
         command
             .args([self.path("hosts"), self.path("nsswitch")])
@@ -113,8 +114,8 @@ fn stop_process(mut process: ChildGuard) {
     assert!(process.0.wait().expect("the process should exit").success());
 }
 
-fn write_cluster_files() -> HostFiles {
-    let files = HostFiles {
+fn write_cluster_files() -> NamedHostCluster {
+    let files = NamedHostCluster {
         dir: TestDirectory::new(),
         first_port: first_free_port(3),
     };
@@ -165,11 +166,11 @@ fn processes_wait_for_host_names_and_follow_address_changes() {
     let files = write_cluster_files();
     files.write_hosts("");
     let config_path = files.path("meta").display().to_string();
-    let early_start_output = files
+    let unresolved_start_output = files
         .command(&["meta", "--config", &config_path])
         .output()
         .expect("failed to run the command");
-    let stderr = String::from_utf8_lossy(&early_start_output.stderr);
+    let stderr = String::from_utf8_lossy(&unresolved_start_output.stderr);
     assert!(
         stderr.contains("listen: failed to resolve the host name \"meta-1.localhost\""),
         "{stderr}"
@@ -210,15 +211,15 @@ fn processes_wait_for_host_names_and_follow_address_changes() {
     );
     let (client, content) = (client.expect("a client"), Pattern::new(1, 300_000));
     block_on(async {
-        eventually(async || client.create_bucket().await).await;
-        eventually(async || client.put("object", content).await).await;
+        retry_until_success(async || client.create_bucket().await).await;
+        retry_until_success(async || client.put("object", content).await).await;
     });
 
     stop_process(node);
     files.write_hosts("127.0.0.1 meta-1.localhost\n127.0.0.2 node-1.localhost\n");
     let node = files.start("node");
     files.wait_until_ready("node");
-    block_on(eventually(async || {
+    block_on(retry_until_success(async || {
         client.get_compare("object", &content).await
     }));
 
@@ -227,8 +228,8 @@ fn processes_wait_for_host_names_and_follow_address_changes() {
     let replica = files.start("meta");
     files.wait_until_ready("meta");
     block_on(async {
-        eventually(async || client.put("after", content).await).await;
-        eventually(async || client.get_compare("after", &content).await).await;
+        retry_until_success(async || client.put("after", content).await).await;
+        retry_until_success(async || client.get_compare("after", &content).await).await;
     });
     for process in [gateway, node, replica] {
         stop_process(process);

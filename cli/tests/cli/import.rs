@@ -19,17 +19,17 @@ use tenfour_remote::client::{Endpoint, Method, RemoteClient};
 const BUCKETS: [&str; 4] = ["plain", "versioned", "locked", "suspended"];
 const COPY_TIMEOUT: Duration = Duration::from_secs(120);
 
-struct Sites {
+struct ImportFixture {
     cluster: TestCluster,
     minio: Minio,
     python: PathBuf,
 }
 
-/// Runs `tenfour`, splitting `line` at spaces into arguments. `secret_key` is the remote's secret
+/// Runs `tenfour`, splitting `command_line` at spaces into arguments. `secret_key` is the remote's secret
 /// key, used by `remote add`.
-fn run_tenfour(cluster: &TestCluster, secret_key: &str, line: &str) -> Output {
+fn run_tenfour(cluster: &TestCluster, secret_key: &str, command_line: &str) -> Output {
     Command::new(tenfour_binary())
-        .args(line.split(' '))
+        .args(command_line.split(' '))
         .args(["--json", "--data"])
         .arg(&cluster.dir)
         .env("TENFOUR_REMOTE_SECRET_KEY", secret_key)
@@ -37,18 +37,18 @@ fn run_tenfour(cluster: &TestCluster, secret_key: &str, line: &str) -> Output {
         .expect("failed to run tenfour")
 }
 
-impl Sites {
-    fn try_tenfour(&self, line: &str) -> Output {
+impl ImportFixture {
+    fn run_tenfour_unchecked(&self, line: &str) -> Output {
         run_tenfour(&self.cluster, Minio::SECRET_KEY, line)
     }
 
     fn tenfour(&self, line: &str) -> Value {
-        let output = self.try_tenfour(line);
+        let output = self.run_tenfour_unchecked(line);
         assert!(output.status.success(), "{line}: {output:?}");
         serde_json::from_slice(&output.stdout).expect("JSON")
     }
 
-    fn start_clients(&self, phase: &str) -> ChildGuard {
+    fn start_client_phase(&self, phase: &str) -> ChildGuard {
         let credentials = &self.cluster.credentials;
         let child = Command::new(&self.python)
             .arg(concat!(
@@ -73,13 +73,20 @@ impl Sites {
         ChildGuard(child.expect("failed to run Python"))
     }
 
-    fn run_clients(&self, phase: &str) {
-        let status = self.start_clients(phase).0.wait().expect("an exit status");
-        assert!(status.success(), "the {phase} phase of import_clients.py failed");
+    fn run_client_phase(&self, phase: &str) {
+        let status = self
+            .start_client_phase(phase)
+            .0
+            .wait()
+            .expect("an exit status");
+        assert!(
+            status.success(),
+            "the {phase} phase of import_clients.py failed"
+        );
     }
 
     /// Creates a read-only user in MinIO, and imports it.
-    fn import_reader(&self) {
+    fn import_read_only_user(&self) {
         for line in [
             "user add minio reader reader-secret",
             "policy attach minio readonly --user reader",
@@ -98,10 +105,10 @@ impl Sites {
     /// version that is stored in this cluster, so opening it waits until the object has been
     /// copied.
     async fn read_through_a_handle(&self) {
-        let gateway: GatewayFile =
+        let gateway_config: GatewayFile =
             config::read(&self.cluster.dir.join("gateway-1/config.toml")).expect("a configuration");
         let listeners = Fabric::Auto
-            .listen_endpoints(&gateway.rdma_listen)
+            .listen_endpoints(&gateway_config.rdma_listen)
             .expect("endpoints");
         let mut config = ClientConfig::new("reader", "reader-secret");
         config.endpoints = listeners
@@ -128,12 +135,12 @@ impl Sites {
         });
     }
 
-    /// Repeats the `tenfour` command `line` until its JSON output satisfies `is_reached`.
-    fn wait_until(&self, line: &str, is_reached: impl Fn(&Value) -> bool) {
+    /// Repeats the `tenfour` command `line` until its JSON output satisfies `condition`.
+    fn wait_until(&self, line: &str, condition: impl Fn(&Value) -> bool) {
         let started_at = Instant::now();
         loop {
             let status = self.tenfour(line);
-            if is_reached(&status) {
+            if condition(&status) {
                 return;
             }
             assert!(started_at.elapsed() < COPY_TIMEOUT, "{status}");
@@ -149,24 +156,24 @@ fn minio_is_imported_while_clients_work_and_gateways_are_killed() {
         return;
     };
     let rdma_address = format!("127.0.0.1:{}", first_free_port(2));
-    let mut sites = Sites {
+    let mut fixture = ImportFixture {
         cluster: TestCluster::start(&test_dir, 2, &["--nodes", "3", "--rdma", &rdma_address]),
         minio,
         python,
     };
-    sites.run_clients("populate");
-    let endpoint = sites.minio.endpoint.clone();
-    let start = |bucket: &str, options: &str| {
+    fixture.run_client_phase("populate");
+    let endpoint = fixture.minio.endpoint.clone();
+    let import_start_line = |bucket: &str, options: &str| {
         format!("import start --from {endpoint} --bucket {bucket} {options}")
     };
     assert!(
-        !sites
-            .try_tenfour(&start("plain", "--concurrency 1"))
+        !fixture
+            .run_tenfour_unchecked(&import_start_line("plain", "--concurrency 1"))
             .status
             .success(),
         "an import must be rejected until its source is added as a remote"
     );
-    sites.tenfour(&format!(
+    fixture.tenfour(&format!(
         "remote add old {endpoint} --access-key {}",
         Minio::ACCESS_KEY
     ));
@@ -174,7 +181,7 @@ fn minio_is_imported_while_clients_work_and_gateways_are_killed() {
     // At 1 byte per second, the background copy makes no progress, so every client read must be
     // served from the source.
     for bucket in BUCKETS {
-        let result = sites.tenfour(&start(bucket, "--bandwidth 1 --concurrency 1"));
+        let result = fixture.tenfour(&import_start_line(bucket, "--bandwidth 1 --concurrency 1"));
         assert!(
             result["settings"]
                 .as_array()
@@ -182,73 +189,79 @@ fn minio_is_imported_while_clients_work_and_gateways_are_killed() {
             "{result}"
         );
     }
-    sites.import_reader();
-    sites.run_clients("first-day");
-    block_on(sites.read_through_a_handle());
+    fixture.import_read_only_user();
+    fixture.run_client_phase("first-day");
+    block_on(fixture.read_through_a_handle());
     for line in [
         "import finish --bucket plain",
         "import verify --bucket plain",
         "remote remove old",
     ] {
-        assert!(!sites.try_tenfour(line).status.success(), "{line}");
+        assert!(
+            !fixture.run_tenfour_unchecked(line).status.success(),
+            "{line}"
+        );
     }
 
-    sites.minio.kill();
-    sites.run_clients("outage");
-    sites.tenfour("status");
-    sites.tenfour(&start("locked", "--concurrency 2"));
-    sites.minio.restart();
+    fixture.minio.kill();
+    fixture.run_client_phase("outage");
+    fixture.tenfour("status");
+    fixture.tenfour(&import_start_line("locked", "--concurrency 2"));
+    fixture.minio.restart();
 
-    sites.tenfour("import cancel --bucket plain");
-    sites.tenfour("import cancel --bucket versioned");
+    fixture.tenfour("import cancel --bucket plain");
+    fixture.tenfour("import cancel --bucket versioned");
     assert_eq!(
-        sites.tenfour("import status")["cancelled"],
+        fixture.tenfour("import status")["cancelled"],
         json!(["plain", "versioned"])
     );
-    sites.run_clients("cancelled");
+    fixture.run_client_phase("cancelled");
 
     for bucket in BUCKETS {
-        sites.tenfour(&start(bucket, "--bandwidth 2MiB --concurrency 4"));
+        fixture.tenfour(&import_start_line(
+            bucket,
+            "--bandwidth 2MiB --concurrency 4",
+        ));
     }
-    let mut clients = sites.start_clients("work");
+    let mut clients = fixture.start_client_phase("work");
     // Split metadata group 1 during the import. That group also stores the import's progress.
-    sites.tenfour("admin split-group 1 --yes");
+    fixture.tenfour("admin split-group 1 --yes");
     // Kill gateways during the import. `tenfour up` restarts them.
     for name in ["gateway-1", "gateway-2", "gateway-1"] {
         std::thread::sleep(Duration::from_secs(3));
-        send_signal(&sites.cluster.pids_by_name(name), "-KILL");
+        send_signal(&fixture.cluster.pids_by_name(name), "-KILL");
     }
-    sites.wait_until_copied();
-    sites.wait_until("status", |status| {
+    fixture.wait_until_copied();
+    fixture.wait_until("status", |status| {
         status["metadata_split"]["current"].is_null()
     });
     // `wait` closes the script's standard input, which tells it to end the `work` phase.
     assert!(clients.0.wait().expect("an exit status").success());
 
-    sites
+    fixture
         .minio
         .mc(&["legalhold", "set", "minio/locked/retained"]);
-    sites.run_clients("change-source");
-    let output = sites.try_tenfour("import verify --bucket locked");
+    fixture.run_client_phase("change-source");
+    let output = fixture.run_tenfour_unchecked("import verify --bucket locked");
     let comparison: Value = serde_json::from_slice(&output.stdout).expect("JSON");
     assert!(
         comparison["missing"] == 1 && comparison["different"] == 1,
         "{comparison}"
     );
     for bucket in ["plain", "locked"] {
-        sites.tenfour(&start(bucket, "--bandwidth 0"));
+        fixture.tenfour(&import_start_line(bucket, "--bandwidth 0"));
     }
-    sites.wait_until_copied();
+    fixture.wait_until_copied();
 
     for bucket in BUCKETS {
-        let comparison = sites.tenfour(&format!("import verify --read-data --bucket {bucket}"));
+        let comparison = fixture.tenfour(&format!("import verify --read-data --bucket {bucket}"));
         assert!(comparison["equal"].as_u64() > Some(0), "{comparison}");
-        sites.tenfour(&format!("import finish --bucket {bucket}"));
+        fixture.tenfour(&format!("import finish --bucket {bucket}"));
     }
-    assert_eq!(sites.tenfour("import status")["cancelled"], json!([]));
-    sites.tenfour("remote remove old");
-    sites.minio.kill();
-    sites.run_clients("compare");
+    assert_eq!(fixture.tenfour("import status")["cancelled"], json!([]));
+    fixture.tenfour("remote remove old");
+    fixture.minio.kill();
+    fixture.run_client_phase("compare");
 }
 
 /// The cluster is configured as its own remote, so that a single cluster suffices to test import
@@ -283,7 +296,7 @@ fn import_over_tls_rejects_cycles_and_can_forget_deletions() {
         &cluster.credentials.access_key,
         &cluster.credentials.secret_key,
     );
-    let expect_outcome = |should_succeed: bool, line: &str| {
+    let assert_command_outcome = |should_succeed: bool, line: &str| {
         let output = run_tenfour(&cluster, secret_key, line);
         assert_eq!(
             output.status.success(),
@@ -291,37 +304,43 @@ fn import_over_tls_rejects_cycles_and_can_forget_deletions() {
             "{line}: {output:?}"
         );
     };
-    let status_of = |method: Method, bucket: &str, key: &str| {
+    let http_status_of = |method: Method, bucket: &str, key: &str| {
         let endpoint = Endpoint {
             ca_file: Some(PathBuf::from(&certificate)),
             ..Endpoint::new(&url, "us-east-1", access_key).expect("an endpoint")
         };
         block_on(async {
             let client = RemoteClient::new(endpoint, secret_key).expect("a client");
-            let response = client.request(method, bucket, key).send_unchecked().await;
+            let response = client
+                .request(method, bucket, key)
+                .send_ignoring_status()
+                .await;
             response.expect("a response").status
         })
     };
     for key in ["", "kept", "deleted"] {
-        assert_eq!(status_of(Method::PUT, "first", key), 200);
+        assert_eq!(http_status_of(Method::PUT, "first", key), 200);
     }
 
-    let add_remote = format!("remote add self {url} --access-key {access_key}");
-    expect_outcome(false, &add_remote);
-    expect_outcome(true, &format!("{add_remote} --ca-file {certificate}"));
-    expect_outcome(false, "import start --from self/first --bucket first");
-    expect_outcome(true, "import start --from self/first --bucket second");
-    expect_outcome(false, "import start --from self/second --bucket first");
-    assert_eq!(status_of(Method::DELETE, "second", "deleted"), 204);
+    let add_remote_line = format!("remote add self {url} --access-key {access_key}");
+    assert_command_outcome(false, &add_remote_line);
+    assert_command_outcome(true, &format!("{add_remote_line} --ca-file {certificate}"));
+    assert_command_outcome(false, "import start --from self/first --bucket first");
+    assert_command_outcome(true, "import start --from self/first --bucket second");
+    assert_command_outcome(false, "import start --from self/second --bucket first");
+    assert_eq!(http_status_of(Method::DELETE, "second", "deleted"), 204);
 
     for (cancel_line, expected_status) in [
         ("import cancel --bucket second", 404),
         ("import cancel --bucket second --forget-deletions", 200),
     ] {
-        expect_outcome(true, cancel_line);
-        expect_outcome(true, "import start --from self/first --bucket second");
-        assert_eq!(status_of(Method::GET, "second", "deleted"), expected_status);
-        assert_eq!(status_of(Method::GET, "second", "kept"), 200);
+        assert_command_outcome(true, cancel_line);
+        assert_command_outcome(true, "import start --from self/first --bucket second");
+        assert_eq!(
+            http_status_of(Method::GET, "second", "deleted"),
+            expected_status
+        );
+        assert_eq!(http_status_of(Method::GET, "second", "kept"), 200);
     }
     cluster.stop();
 }

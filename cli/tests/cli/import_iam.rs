@@ -29,18 +29,18 @@ fn create_policies(minio: &Minio) {
     let mut list_own_prefix = statement("Allow", &["s3:ListBucket"], "data");
     list_own_prefix["Condition"] = json!({ "StringLike": { "s3:prefix": ["${aws:username}/*"] } });
     list_own_prefix["Sid"] = json!("list-own prefix");
-    let home = statement(
+    let access_own_prefix = statement(
         "Allow",
         &["s3:GetObject", "s3:PutObject"],
         "data/${aws:username}/*",
     );
-    let versions = [
+    let version_actions = [
         "s3:GetObjectVersion",
         "s3:DeleteObjectVersion",
         "s3:GetObjectVersionTagging",
     ];
     for (name, statements) in [
-        ("home", vec![home, list_own_prefix]),
+        ("home", vec![access_own_prefix, list_own_prefix]),
         ("data-bucket", vec![statement("Allow", &["s3:*"], "data/*")]),
         (
             "no-reads",
@@ -55,7 +55,7 @@ fn create_policies(minio: &Minio) {
             "logs",
             vec![statement("Allow", &["s3:Get*", "s3:List*"], "*-logs/*")],
         ),
-        ("versions", vec![statement("Allow", &versions, "*")]),
+        ("versions", vec![statement("Allow", &version_actions, "*")]),
     ] {
         let document = json!({ "Version": "2012-10-17", "Statement": statements });
         std::fs::write(minio.path().join(name), document.to_string()).expect("a policy file");
@@ -81,10 +81,10 @@ fn create_identities(minio: &Minio) -> Vec<&'static str> {
     ];
     // MinIO accepts only expiry dates that are less than a year away.
     let next_week = iso_date(now_ms() + 7 * 86_400_000);
-    let expiring_account = format!("alice --expiry {}", &next_week[..10]);
-    let accounts = [
+    let expiring_account_args = format!("alice --expiry {}", &next_week[..10]);
+    let service_accounts = [
         ("alice-job", "alice"),
-        ("alice-expiring", expiring_account.as_str()),
+        ("alice-expiring", expiring_account_args.as_str()),
         ("alice-limited", "alice --policy versions"),
         ("bob-limited", "bob@example.com --policy data-bucket"),
         ("reader-off", "reader"),
@@ -101,11 +101,11 @@ fn create_identities(minio: &Minio) -> Vec<&'static str> {
             );
         }
     }
-    for (key, options) in accounts {
+    for (key, parent_and_options) in service_accounts {
         let credentials = format!("--access-key {key} --secret-key SECRET");
         run_mc_admin(
             minio,
-            &format!("user svcacct add minio {options} {credentials}"),
+            &format!("user svcacct add minio {parent_and_options} {credentials}"),
         );
     }
     for line in [
@@ -119,11 +119,13 @@ fn create_identities(minio: &Minio) -> Vec<&'static str> {
         run_mc_admin(minio, line);
     }
     let user_keys = users.map(|(key, _)| key).into_iter();
-    user_keys.chain(accounts.map(|(key, _)| key)).collect()
+    user_keys
+        .chain(service_accounts.map(|(key, _)| key))
+        .collect()
 }
 
-/// Runs `tenfour import iam`. Returns whether it succeeded, and its JSON report.
-fn import(cluster: &TestCluster, export: &Path, options: &[&str]) -> (bool, Value) {
+/// Runs `tenfour run_import_iam iam`. Returns whether it succeeded, and its JSON report.
+fn run_import_iam(cluster: &TestCluster, export: &Path, options: &[&str]) -> (bool, Value) {
     let output = Command::new(tenfour_binary())
         .args(["import", "iam", "--json", "--data"])
         .args([&cluster.dir, export])
@@ -148,9 +150,9 @@ fn imported_keys_have_the_rights_that_they_had_in_minio() {
     let cluster = TestCluster::start(&test_dir, 1, &["--nodes", "1"]);
 
     // Without --root-user, root's two service accounts are skipped.
-    let (succeeded, dry_run) = import(&cluster, &export, &["--dry-run"]);
+    let (succeeded, dry_run) = run_import_iam(&cluster, &export, &["--dry-run"]);
     assert!(!succeeded && dry_run["skipped"] == 2, "{dry_run:#}");
-    let (_, first_run) = import(&cluster, &export, &[]);
+    let (_, first_run) = run_import_iam(&cluster, &export, &[]);
     assert_eq!(first_run["items"], dry_run["items"]);
     assert_eq!(first_run["unchanged"], 0);
 
@@ -158,7 +160,8 @@ fn imported_keys_have_the_rights_that_they_had_in_minio() {
     // report them as unchanged.
     std::fs::remove_file(&export).expect("failed to remove the export");
     run_mc_admin(&minio, "cluster iam export minio");
-    let (succeeded, second_run) = import(&cluster, &export, &["--root-user", Minio::ACCESS_KEY]);
+    let (succeeded, second_run) =
+        run_import_iam(&cluster, &export, &["--root-user", Minio::ACCESS_KEY]);
     assert!(succeeded && second_run["created"] == 2, "{second_run:#}");
     assert_eq!(second_run["unchanged"], first_run["created"]);
 

@@ -2,7 +2,9 @@
 //! replicas are destroyed one after another. A single `tenfour join` command must replace each with
 //! a machine at a new address, without any file being edited.
 
-use crate::common::{ChildGuard, TestDirectory, block_on, eventually, send_signal, tenfour_binary};
+use crate::common::{
+    ChildGuard, TestDirectory, block_on, retry_until_success, send_signal, tenfour_binary,
+};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -46,9 +48,9 @@ node = { disks = ["ETC/disk-1"], capacity = "256MiB", listen = ["127.78.0.4:9201
 gateway = true
 "#;
 
-struct Hosts(TestDirectory);
+struct SimulatedHosts(TestDirectory);
 
-impl Hosts {
+impl SimulatedHosts {
     fn new() -> Self {
         let hosts = Self(TestDirectory::new());
         for host in ["meta-1", "meta-2", "meta-3", "store"] {
@@ -214,13 +216,13 @@ fn run_admin(arguments: &[&str], config_file: &str) -> String {
         .to_owned()
 }
 
-fn output_text(output: &Output) -> String {
+fn stdout_and_stderr(output: &Output) -> String {
     String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).into_owned()
 }
 
 #[test]
 fn all_replicas_are_replaced_without_editing_files() {
-    let hosts = Hosts::new();
+    let hosts = SimulatedHosts::new();
     let replica_hosts = ["meta-1", "meta-2", "meta-3"];
     let [first_replica, second_replica, third_replica] =
         replica_hosts.map(|host| hosts.start(host, "meta"));
@@ -241,8 +243,8 @@ fn all_replicas_are_replaced_without_editing_files() {
     );
     let (client, content) = (client.expect("a client"), Pattern::new(3, 300_000));
     block_on(async {
-        eventually(async || client.create_bucket().await).await;
-        eventually(async || client.put("object", content).await).await;
+        retry_until_success(async || client.create_bucket().await).await;
+        retry_until_success(async || client.put("object", content).await).await;
     });
 
     // A join without a valid token is rejected, and writes no configuration.
@@ -254,13 +256,14 @@ fn all_replicas_are_replaced_without_editing_files() {
     let revoked_token_output = hosts.join("new-node", 5, "127.78.0.3", &revoked_token, &[]);
     assert!(
         !revoked_token_output.status.success()
-            && output_text(&revoked_token_output).contains("revoked"),
+            && stdout_and_stderr(&revoked_token_output).contains("revoked"),
         "{revoked_token_output:?}"
     );
     let unknown_token_output = hosts.join("new-node", 5, "127.78.0.3", &"ab".repeat(24), &[]);
     assert!(
         !unknown_token_output.status.success()
-            && output_text(&unknown_token_output).contains("does not recognise this join token"),
+            && stdout_and_stderr(&unknown_token_output)
+                .contains("does not recognise this join token"),
         "{unknown_token_output:?}"
     );
     assert!(!hosts.config_dir("new-node").exists());
@@ -282,7 +285,7 @@ fn all_replicas_are_replaced_without_editing_files() {
         &["--roles", "node,gateway"],
     );
     assert!(
-        output_text(&gateway_role_output).contains("not for gateway"),
+        stdout_and_stderr(&gateway_role_output).contains("not for gateway"),
         "{gateway_role_output:?}"
     );
     let disk_dir = hosts
@@ -298,7 +301,7 @@ fn all_replicas_are_replaced_without_editing_files() {
         &["--disks", &disk_dir, "--capacity", "256MiB"],
     );
     assert!(
-        join_output.status.success() && output_text(&join_output).contains("host 5"),
+        join_output.status.success() && stdout_and_stderr(&join_output).contains("host 5"),
         "{join_output:?}"
     );
     let new_node = hosts.start("new-node", "node");
@@ -356,8 +359,8 @@ fn all_replicas_are_replaced_without_editing_files() {
     let gateway = hosts.start("store", "gateway");
     hosts.wait_until_ready("store", "gateway");
     block_on(async {
-        eventually(async || client.get_compare("object", &content).await).await;
-        eventually(async || client.put("after", content).await).await;
+        retry_until_success(async || client.get_compare("object", &content).await).await;
+        retry_until_success(async || client.put("after", content).await).await;
     });
     drop((gateway, node, new_node, new_replica_processes));
 }

@@ -40,10 +40,10 @@ fn io_errors_name_the_path() {
         .expect("failed to write the configuration file");
         config_path
     };
-    let disk_section = "[[target]]\nid = 1\nfolder = '/tmp'\ncapacity = '1GiB'";
+    let disk_section_toml = "[[target]]\nid = 1\nfolder = '/tmp'\ncapacity = '1GiB'";
     let node_config = write_config(
         "node",
-        &format!("id = 1\nlisten = ['127.0.0.1:0']\n{disk_section}"),
+        &format!("id = 1\nlisten = ['127.0.0.1:0']\n{disk_section_toml}"),
         &invalid_path,
     );
     let meta_options = |dir: &str| {
@@ -93,7 +93,7 @@ fn invalid_address_error_names_its_option() {
 
 /// Runs a failing command with standard error redirected to `log_path` and `JOURNAL_STREAM` set to
 /// `journal_stream`. Returns the log.
-fn stderr_with_journal(log_path: &Path, journal_stream: &str) -> String {
+fn stderr_with_journal_stream_env(log_path: &Path, journal_stream: &str) -> String {
     let stderr = File::create(log_path).expect("failed to create the log");
     let mut command = Command::new(tenfour_binary());
     command
@@ -110,13 +110,13 @@ fn stderr_with_journal(log_path: &Path, journal_stream: &str) -> String {
 }
 
 #[test]
-fn only_journal_output_has_priority_prefix() {
+fn error_has_priority_prefix_only_if_stderr_is_the_journal() {
     let temp_dir = tempfile::tempdir().expect("a temporary directory");
     let log_path = temp_dir.path().join("log");
     let log_metadata = File::create(&log_path)
         .and_then(|log| log.metadata())
         .expect("failed to create the log");
-    let stderr = stderr_with_journal(
+    let stderr = stderr_with_journal_stream_env(
         &log_path,
         &format!("{}:{}", log_metadata.dev(), log_metadata.ino()),
     );
@@ -126,7 +126,7 @@ fn only_journal_output_has_priority_prefix() {
     );
     // Simulate a child process that inherits `JOURNAL_STREAM`, but whose standard error is not the
     // journal.
-    let stderr = stderr_with_journal(
+    let stderr = stderr_with_journal_stream_env(
         &log_path,
         &format!("{}:{}", log_metadata.dev(), log_metadata.ino() + 1),
     );

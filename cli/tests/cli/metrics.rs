@@ -193,7 +193,7 @@ fn referenced_metrics() -> BTreeSet<String> {
 fn gateway_exports_dashboard_metrics_traces_and_json_logs() {
     let temp_dir = TestDirectory::new();
     let cluster = TestCluster::start(&temp_dir, 1, &[]);
-    let (endpoint, trace_receiver) = start_mock_collector();
+    let (collector_url, trace_receiver) = start_mock_collector();
     let mut gateway_config: GatewayFile = config::read(&cluster.dir.join("gateway-1/config.toml"))
         .expect("failed to read the gateway's configuration file");
     let first_port = first_free_port(2);
@@ -216,7 +216,7 @@ fn gateway_exports_dashboard_metrics_traces_and_json_logs() {
         Some(LogFormat::Json),
     );
     gateway_config.tracing = Some(TracingSection {
-        endpoint,
+        endpoint: collector_url,
         sample: 1.0,
     });
     let [config_path, log_path] =
@@ -238,9 +238,9 @@ fn gateway_exports_dashboard_metrics_traces_and_json_logs() {
     });
 
     let credentials = &cluster.credentials;
-    let address = format!("http://127.0.0.1:{first_port}");
+    let s3_url = format!("http://127.0.0.1:{first_port}");
     let client = tenfour_client::S3::new(
-        &address,
+        &s3_url,
         "us-east-1",
         "traced",
         &credentials.access_key,
@@ -363,7 +363,7 @@ fn gateway_exports_dashboard_metrics_traces_and_json_logs() {
         archive_path.metadata().expect("the bundle").len()
     );
     assert_eq!(summary["files"][0]["name"], "version.txt");
-    let file_listing = String::from_utf8(output.stderr).expect("text");
+    let table_of_contents = String::from_utf8(output.stderr).expect("text");
     for archive_member in [
         "status.json",
         "metrics.txt",
@@ -371,7 +371,10 @@ fn gateway_exports_dashboard_metrics_traces_and_json_logs() {
         "configuration/gateway-1.toml",
         "logs/node-07.log",
     ] {
-        assert!(file_listing.contains(archive_member), "{file_listing}");
+        assert!(
+            table_of_contents.contains(archive_member),
+            "{table_of_contents}"
+        );
     }
     let tar_output = Command::new("tar")
         .arg("-xzOf")

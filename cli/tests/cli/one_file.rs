@@ -1,7 +1,9 @@
 //! Sets up a three-host cluster from one configuration file, using the manual's commands. Each host
 //! has its own address and the default ports.
 
-use crate::common::{ChildGuard, TestDirectory, block_on, eventually, send_signal, tenfour_binary};
+use crate::common::{
+    ChildGuard, TestDirectory, block_on, retry_until_success, send_signal, tenfour_binary,
+};
 use std::fs::File;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
@@ -11,7 +13,7 @@ use tenfour_daemon::config::{self, Credentials};
 
 /// Long enough for a slow machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
-const HOST_LOSS_WARNING: &str = "does not survive the loss of a host";
+const DATA_HOST_LOSS_WARNING: &str = "does not survive the loss of a host";
 
 fn run_tenfour(arguments: &[&str]) -> Output {
     Command::new(tenfour_binary())
@@ -63,7 +65,7 @@ fn three_hosts_run_from_one_config_file() {
     let dir = temp_dir.path().join("etc");
     let dir_text = dir.display().to_string();
     let disk_pattern = format!("{}/disk-{{1...2}}", temp_dir.path().display());
-    let host_args = [
+    let config_new_args = [
         "--hosts",
         "storage-{1...3}",
         "--disks",
@@ -73,13 +75,15 @@ fn three_hosts_run_from_one_config_file() {
         "--gateways",
         "1",
     ];
-    let config_new_output = run_tenfour(&[&["config", "new", &dir_text][..], &host_args].concat());
+    let config_new_output =
+        run_tenfour(&[&["config", "new", &dir_text][..], &config_new_args].concat());
     assert!(config_new_output.status.success(), "{config_new_output:?}");
 
     // The three hosts share this machine, so give each its own address and directories.
     let config_path = dir.join("cluster.toml");
-    let mut text = std::fs::read_to_string(&config_path).expect("failed to read cluster.toml");
-    text = text
+    let mut config_text =
+        std::fs::read_to_string(&config_path).expect("failed to read cluster.toml");
+    config_text = config_text
         .replace("/etc/tenfour", &dir_text)
         .replace("/run/tenfour", &dir_text)
         .replace("0.0.0.0:9001", "127.77.0.3:9001");
@@ -87,9 +91,9 @@ fn three_hosts_run_from_one_config_file() {
         let name_line = format!("name = \"storage-{number}\"\n");
         let host_dir = format!("{}/host-{number}", temp_dir.path().display());
         let name_and_address_lines = format!("{name_line}address = \"127.77.0.{number}\"\n");
-        assert!(text.contains(&name_line));
-        text = text.replace(&name_line, &name_and_address_lines);
-        let (text_before, text_after) = text
+        assert!(config_text.contains(&name_line));
+        config_text = config_text.replace(&name_line, &name_and_address_lines);
+        let (text_before, text_after) = config_text
             .split_once(&name_and_address_lines)
             .expect("cluster.toml should have a section for the host");
         let text_after = text_after.replacen(
@@ -101,12 +105,12 @@ fn three_hosts_run_from_one_config_file() {
             "node = {{ disks = [\"{host_dir}/disk-{{1...2}}\"], listen = \
              [\"127.77.0.{number}:9201\"] }}"
         );
-        text = format!(
+        config_text = format!(
             "{text_before}{name_and_address_lines}{}",
             text_after.replacen("node = true", &node_line, 1)
         );
     }
-    std::fs::write(&config_path, text).expect("failed to write cluster.toml");
+    std::fs::write(&config_path, config_text).expect("failed to write cluster.toml");
     let config_path_arg = config_path.display().to_string();
     let check_output = run_tenfour(&["config", "check", &config_path_arg]);
     let stdout = String::from_utf8_lossy(&check_output.stdout);
@@ -125,13 +129,16 @@ fn three_hosts_run_from_one_config_file() {
             .iter()
             .for_each(|host| wait_until_ready(&dir, host, role));
     }
-    let lay_groups_output = run_tenfour(&["admin", "lay-groups", "--config", &config_path_arg]);
-    assert!(lay_groups_output.status.success(), "{lay_groups_output:?}");
-    for output in [&config_new_output, &check_output, &lay_groups_output] {
+    let create_groups_output = run_tenfour(&["admin", "lay-groups", "--config", &config_path_arg]);
+    assert!(
+        create_groups_output.status.success(),
+        "{create_groups_output:?}"
+    );
+    for output in [&config_new_output, &check_output, &create_groups_output] {
         let stderr = String::from_utf8_lossy(&output.stderr);
-        assert!(!stderr.contains(HOST_LOSS_WARNING), "{output:?}");
+        assert!(!stderr.contains(DATA_HOST_LOSS_WARNING), "{output:?}");
     }
-    let wrong_host_output = run_tenfour(&[
+    let host_without_gateway_output = run_tenfour(&[
         "gateway",
         "--config",
         &config_path_arg,
@@ -139,9 +146,9 @@ fn three_hosts_run_from_one_config_file() {
         "storage-1",
     ]);
     assert_eq!(
-        wrong_host_output.status.code(),
+        host_without_gateway_output.status.code(),
         Some(77),
-        "{wrong_host_output:?}"
+        "{host_without_gateway_output:?}"
     );
     processes.insert(0, start_process(&dir, "storage-3", "gateway"));
     wait_until_ready(&dir, "storage-3", "gateway");
@@ -159,9 +166,9 @@ fn three_hosts_run_from_one_config_file() {
     .expect("a client");
     let content = Pattern::new(7, 300_000);
     block_on(async {
-        eventually(async || client.create_bucket().await).await;
-        eventually(async || client.put("object", content).await).await;
-        eventually(async || client.get_compare("object", &content).await).await;
+        retry_until_success(async || client.create_bucket().await).await;
+        retry_until_success(async || client.put("object", content).await).await;
+        retry_until_success(async || client.get_compare("object", &content).await).await;
     });
     for mut process in processes {
         send_signal(&[process.0.id()], "-TERM");
@@ -205,7 +212,7 @@ fn config_new_warns_about_insufficient_fault_tolerance() {
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert_eq!(
             [
-                stderr.contains(HOST_LOSS_WARNING),
+                stderr.contains(DATA_HOST_LOSS_WARNING),
                 stderr.contains("the metadata does not survive")
             ],
             expected_warnings,

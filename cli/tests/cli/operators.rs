@@ -13,7 +13,7 @@ use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 use tenfour_client::{Pattern, S3};
 use tenfour_daemon::config::{self, Credentials, GatewayFile};
-use tenfour_daemon::connect::{cluster_section_of, connect};
+use tenfour_daemon::connect::{connect, read_local_cluster_section};
 use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_metadata_client::api::{ClusterCommand, ClusterQuery, ClusterResponse};
 use tenfour_ops::lifecycle::{DOCUMENT_NAME, Expiration, Lifecycle, Rule};
@@ -45,10 +45,11 @@ fn output_text(output: &Output) -> String {
 
 /// Returns the cluster's gateway leases, each with its gateway's name. The tests check them because
 /// a lease left behind by a stopped gateway would block garbage collection.
-fn leases(cluster: &TestCluster) -> BTreeMap<LeaseId, String> {
+fn gateway_leases(cluster: &TestCluster) -> BTreeMap<LeaseId, String> {
     block_on(async {
         let metadata = connect(
-            &cluster_section_of(&cluster.dir).expect("failed to read the cluster's configuration"),
+            &read_local_cluster_section(&cluster.dir)
+                .expect("failed to read the cluster's configuration"),
         )
         .await
         .expect("failed to connect to the metadata service");
@@ -136,7 +137,7 @@ impl ExtraGatewayLauncher<'_> {
 #[test]
 fn console_uses_its_own_port_and_s3_works_if_that_port_is_taken() {
     let test_dir = TestDirectory::new();
-    let base_port = first_free_port(2);
+    let console_port = first_free_port(2);
     let cluster = TestCluster::start(
         &test_dir,
         1,
@@ -144,14 +145,14 @@ fn console_uses_its_own_port_and_s3_works_if_that_port_is_taken() {
             "--nodes",
             "1",
             "--console-listen",
-            &format!("127.0.0.1:{base_port}"),
+            &format!("127.0.0.1:{console_port}"),
         ],
     );
-    let is_served = |port, path: &str| {
+    let returns_200 = |port, path: &str| {
         http_get(port, path).is_ok_and(|response| response.starts_with("HTTP/1.1 200"))
     };
     wait_until("the console is served", || {
-        is_served(base_port, "/-/console/")
+        returns_200(console_port, "/-/console/")
     });
     let status_json = run_tenfour(&cluster, &["status", "--json"]).stdout;
     let status: serde_json::Value = serde_json::from_slice(&status_json).expect("JSON");
@@ -168,10 +169,10 @@ fn console_uses_its_own_port_and_s3_works_if_that_port_is_taken() {
         test_dir: &test_dir,
     };
     let (child, log_path) = launcher
-        .start(|gateway_config| gateway_config.listen = ([127, 0, 0, 1], base_port + 1).into());
+        .start(|gateway_config| gateway_config.listen = ([127, 0, 0, 1], console_port + 1).into());
     let child = ChildGuard(child);
     wait_until("the extra gateway is ready without a console", || {
-        is_served(base_port + 1, "/-/ready")
+        returns_200(console_port + 1, "/-/ready")
     });
     let read_log = || std::fs::read_to_string(&log_path).expect("failed to read the gateway's log");
     wait_until("the gateway logs the console failure", || {
@@ -185,9 +186,9 @@ fn console_uses_its_own_port_and_s3_works_if_that_port_is_taken() {
 fn gateways_drain_gracefully_and_release_leases() {
     let test_dir = TestDirectory::new();
     let cluster = TestCluster::start(&test_dir, 1, &["--nodes", "1"]);
-    let gateway_names = || leases(&cluster).into_values().collect::<Vec<_>>();
+    let gateway_names = || gateway_leases(&cluster).into_values().collect::<Vec<_>>();
     let (initial_leases, launcher) = (
-        leases(&cluster),
+        gateway_leases(&cluster),
         ExtraGatewayLauncher {
             cluster: &cluster,
             test_dir: &test_dir,
@@ -200,16 +201,16 @@ fn gateways_drain_gracefully_and_release_leases() {
         gateway_config.name = Some("gateway-1".to_owned());
     });
     assert!(log.contains("Another process is using the port"), "{log}");
-    assert_eq!(leases(&cluster), initial_leases);
+    assert_eq!(gateway_leases(&cluster), initial_leases);
     // The next gateway finds its RDMA port in use. It fails only after it has taken a lease, and
     // must release that lease.
-    let blocking_listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let rdma_port_holder = TcpListener::bind("127.0.0.1:0").expect("a port");
     let port = first_free_port(1);
     let log = launcher.start_expecting_failure(|gateway_config| {
         gateway_config.listen = ([127, 0, 0, 1], port).into();
         gateway_config.rdma_listen = vec![format!(
             "tcp:{}",
-            blocking_listener
+            rdma_port_holder
                 .local_addr()
                 .expect("failed to get the listener's address")
         )];
@@ -222,8 +223,8 @@ fn gateways_drain_gracefully_and_release_leases() {
         gateway_config.drain = Period(Duration::from_secs(3600));
     });
     let mut child = ChildGuard(child);
-    let has_http_status = |status: &str, path: &str| {
-        http_get(port, path).is_ok_and(|response| response.starts_with(status))
+    let has_http_status = |status_line_prefix: &str, path: &str| {
+        http_get(port, path).is_ok_and(|response| response.starts_with(status_line_prefix))
     };
     wait_until("the extra gateway is ready", || {
         has_http_status("HTTP/1.1 200", "/-/ready")
@@ -253,7 +254,7 @@ fn gateways_drain_gracefully_and_release_leases() {
 }
 
 #[test]
-fn short_lifecycle_day_expires_objects_in_seconds() {
+fn objects_expire_within_seconds_when_lifecycle_day_is_shortened() {
     let test_dir = TestDirectory::new();
     let start_error =
         TestCluster::try_start(&test_dir, 1, &["--nodes", "1", "--lifecycle-day", "0"], &[]).err();
@@ -272,11 +273,12 @@ fn short_lifecycle_day_expires_objects_in_seconds() {
             client.put(key, Pattern::new(1, 1)).await.expect("put");
         }
         let metadata = connect(
-            &cluster_section_of(&cluster.dir).expect("failed to read the cluster's configuration"),
+            &read_local_cluster_section(&cluster.dir)
+                .expect("failed to read the cluster's configuration"),
         )
         .await
         .expect("failed to connect to the metadata service");
-        let run_command = async |command| {
+        let run_cluster_command = async |command| {
             metadata
                 .cluster_command(command)
                 .await
@@ -313,7 +315,7 @@ fn short_lifecycle_day_expires_objects_in_seconds() {
             name: DOCUMENT_NAME.to_owned(),
             text: lifecycle_document,
         };
-        run_command(ClusterCommand::ChangeBucket {
+        run_cluster_command(ClusterCommand::ChangeBucket {
             bucket: bucket.id,
             change,
         })
@@ -327,7 +329,7 @@ fn short_lifecycle_day_expires_objects_in_seconds() {
             .is_empty()
         {
             assert!(started_at.elapsed() < TIMEOUT, "the objects did not expire");
-            run_command(ClusterCommand::SetTime { now_ms: now_ms() }).await;
+            run_cluster_command(ClusterCommand::SetTime { now_ms: now_ms() }).await;
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     });
@@ -392,7 +394,7 @@ fn command_errors_suggest_a_fix() {
             && !run_admin_bucket(&["list"]).1.contains("photos")
     );
 
-    let (reader, writer) = std::io::pipe().expect("a pipe");
+    let (reader, broken_pipe_writer) = std::io::pipe().expect("a pipe");
     drop(reader);
     let mut status_command = Command::new(tenfour_binary());
     status_command
@@ -400,7 +402,7 @@ fn command_errors_suggest_a_fix() {
         .arg("--data")
         .arg(&cluster.dir)
         .stdin(Stdio::null())
-        .stdout(writer);
+        .stdout(broken_pipe_writer);
     let status_output = status_command.output().expect("failed to run the command");
     assert_eq!(
         (
@@ -425,17 +427,18 @@ fn command_errors_suggest_a_fix() {
             .output()
             .expect("failed to run the command")
     };
-    let list_output = run_restore(&["--list"]);
+    let backup_list_output = run_restore(&["--list"]);
     assert!(
-        list_output.status.success() && output_text(&list_output).contains("backup"),
+        backup_list_output.status.success() && output_text(&backup_list_output).contains("backup"),
         "{}",
-        output_text(&list_output)
+        output_text(&backup_list_output)
     );
-    let failed_output = run_restore(&[]);
+    let restore_without_into_output = run_restore(&[]);
     assert!(
-        !failed_output.status.success() && output_text(&failed_output).contains("--into DIR"),
+        !restore_without_into_output.status.success()
+            && output_text(&restore_without_into_output).contains("--into DIR"),
         "{}",
-        output_text(&failed_output)
+        output_text(&restore_without_into_output)
     );
 }
 
@@ -536,7 +539,10 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
         );
         serde_json::from_slice::<serde_json::Value>(&output.stdout).expect("JSON")
     };
-    let usage_row = |encryption: &str, key: Option<&str>, noncurrent_versions: u64, bytes: u64| {
+    let expected_usage_row = |encryption: &str,
+                              key: Option<&str>,
+                              noncurrent_versions: u64,
+                              bytes: u64| {
         serde_json::json!({
             "bucket": "shop", "encryption": encryption, "key": key, "objects": 1, "noncurrent_versions": noncurrent_versions, "bytes": bytes,
         })
@@ -544,8 +550,8 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
     assert_eq!(
         key_usage(&[]),
         serde_json::json!([
-            usage_row("SSE-KMS", Some("orders"), 0, 6),
-            usage_row("none", None, 0, 9)
+            expected_usage_row("SSE-KMS", Some("orders"), 0, 6),
+            expected_usage_row("none", None, 0, 9)
         ])
     );
     block_on(async {
@@ -566,7 +572,8 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
             .await
             .expect("failed to create the delete marker");
     });
-    let orders_key_usage = serde_json::json!([usage_row("SSE-KMS", Some("orders"), 1020, 1026)]);
+    let orders_key_usage =
+        serde_json::json!([expected_usage_row("SSE-KMS", Some("orders"), 1020, 1026)]);
     assert_eq!(
         key_usage(&[kms_headers[1].1, "--bucket", "shop"]),
         orders_key_usage
@@ -654,8 +661,8 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
         "{}",
         status_text()
     );
-    let other_key_path = test_dir.path().join("other.key");
-    std::fs::write(&other_key_path, "5e".repeat(32)).expect("failed to write the key file");
+    let new_master_key_path = test_dir.path().join("other.key");
+    std::fs::write(&new_master_key_path, "5e".repeat(32)).expect("failed to write the key file");
     let first_gateway_config: GatewayFile =
         config::read(&cluster.dir.join("gateway-1/config.toml"))
             .expect("failed to read the gateway's configuration file");
@@ -663,15 +670,15 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
         .counters
         .expect("the gateway should have a counters socket")
         .with_file_name("another.counters");
-    let port = first_free_port(1);
+    let extra_gateway_port = first_free_port(1);
     let (child, log_path) = ExtraGatewayLauncher {
         cluster: &cluster,
         test_dir: &test_dir,
     }
     .start(|gateway_config| {
-        gateway_config.listen = ([127, 0, 0, 1], port).into();
+        gateway_config.listen = ([127, 0, 0, 1], extra_gateway_port).into();
         (gateway_config.master_key_file, gateway_config.counters) =
-            (Some(other_key_path.clone()), Some(counters_socket));
+            (Some(new_master_key_path.clone()), Some(counters_socket));
     });
     let _child = ChildGuard(child);
     wait_until("the status reports the wrong master key", || {
@@ -683,16 +690,16 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
         access_key,
         secret_key,
     } = &cluster.credentials;
-    let endpoint = format!("http://127.0.0.1:{port}");
-    let other_client =
+    let endpoint = format!("http://127.0.0.1:{extra_gateway_port}");
+    let extra_gateway_client =
         S3::new(&endpoint, "us-east-1", "shop", access_key, secret_key).expect("a client");
     assert!(
-        read_encrypted_object(&other_client).contains("does not have the master key"),
+        read_encrypted_object(&extra_gateway_client).contains("does not have the master key"),
         "{}",
-        read_encrypted_object(&other_client)
+        read_encrypted_object(&extra_gateway_client)
     );
     assert_eq!(
-        block_on(other_client.get_bytes("plain", None))
+        block_on(extra_gateway_client.get_bytes("plain", None))
             .expect("an unencrypted object should be readable without the master key")
             .len(),
         9
@@ -701,16 +708,17 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
     // Change the master key. `kms reseal` rewraps the encryption keys, and needs a file with both
     // the old and the new master key. Afterwards, only the extra gateway, which has the new key,
     // can decrypt.
-    let both_keys = format!("{master_key}\n{}\n", "5e".repeat(32));
-    std::fs::write(&other_key_path, both_keys).expect("failed to write the key file");
-    let other_key_path = other_key_path.to_str().expect("a path");
+    let old_and_new_master_keys = format!("{master_key}\n{}\n", "5e".repeat(32));
+    std::fs::write(&new_master_key_path, old_and_new_master_keys)
+        .expect("failed to write the key file");
+    let new_master_key_path = new_master_key_path.to_str().expect("a path");
     assert_rejected(
         &["status", "--master-key-file", "/nowhere/key"],
         "/nowhere/key",
     );
-    run_kms_expecting_success(&["reseal", "--master-key-file", other_key_path]);
+    run_kms_expecting_success(&["reseal", "--master-key-file", new_master_key_path]);
     assert_rejected(&["status"], "does not have the master key");
-    assert_eq!(read_encrypted_object(&other_client), "secret");
+    assert_eq!(read_encrypted_object(&extra_gateway_client), "secret");
     assert!(
         read_encrypted_object(&shop_client).contains("does not have the master key"),
         "{}",
@@ -724,7 +732,7 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
 }
 
 #[test]
-fn object_retention_and_lifecycle_rules_expire_on_time() {
+fn retention_ends_and_lifecycle_rules_apply_on_time() {
     let Some(python) = crate::common::python_tool("python") else {
         return;
     };

@@ -2,14 +2,14 @@
 //! exceeds it.
 
 use crate::common::{
-    TestCluster, TestDirectory, block_on, eventually, python_tool, tenfour_binary,
+    TestCluster, TestDirectory, block_on, python_tool, retry_until_success, tenfour_binary,
 };
 use futures::future::join_all;
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 use tenfour_client::{ClientError, Pattern, S3};
-use tenfour_daemon::connect::{cluster_section_of, connect};
+use tenfour_daemon::connect::{connect, read_local_cluster_section};
 use tenfour_metadata_client::api::index::Usage;
 
 /// Long enough for a slow machine.
@@ -91,7 +91,7 @@ fn concurrent_writes_fill_quota_without_exceeding_it() {
         .find_map(|line| line.trim().strip_prefix("secret key"))
         .expect("user add should print the secret key")
         .trim();
-    let user_client = |bucket: &str| {
+    let ann_client_for_bucket = |bucket: &str| {
         S3::new(
             &cluster.endpoints[0],
             "us-east-1",
@@ -127,8 +127,8 @@ fn concurrent_writes_fill_quota_without_exceeding_it() {
             .iter()
             .zip(clients.iter().cycle())
             .map(|(key, client)| try_put(client, key, object_bytes));
-        let put_results: Vec<bool> = join_all(put_futures).await;
-        let stored_count = put_results.iter().filter(|is_stored| **is_stored).count() as u64;
+        let stored_flags: Vec<bool> = join_all(put_futures).await;
+        let stored_count = stored_flags.iter().filter(|is_stored| **is_stored).count() as u64;
         assert_eq!(
             stored_count, max_objects,
             "every object that fits must be accepted, whichever metadata group stores it"
@@ -156,11 +156,11 @@ fn concurrent_writes_fill_quota_without_exceeding_it() {
         // all the freed quota, although one metadata group then has to hold all of it.
         for key in keys
             .iter()
-            .zip(&put_results)
+            .zip(&stored_flags)
             .filter(|(_, is_stored)| **is_stored)
             .map(|(key, _)| key)
         {
-            eventually(async || clients[0].delete(key).await).await;
+            retry_until_success(async || clients[0].delete(key).await).await;
         }
         assert!(try_put(&clients[1], "large", 4 * MIB - remaining_bytes).await);
         assert!(!try_put(&clients[0], "more", 1).await);
@@ -202,7 +202,7 @@ fn concurrent_writes_fill_quota_without_exceeding_it() {
             first_bucket_client,
             second_bucket_client,
             third_bucket_client,
-        ] = ["ann-1", "ann-2", "ann-3"].map(user_client);
+        ] = ["ann-1", "ann-2", "ann-3"].map(ann_client_for_bucket);
         first_bucket_client.create_bucket().await.expect("a bucket");
         second_bucket_client
             .create_bucket()
@@ -218,7 +218,7 @@ fn concurrent_writes_fill_quota_without_exceeding_it() {
         assert!(!try_put(&second_bucket_client, "more", MIB / 2 + 1).await);
         assert!(try_put(&second_bucket_client, "half", MIB / 2).await);
         assert!(!try_put(&first_bucket_client, "more", 1).await);
-        eventually(async || second_bucket_client.delete("half").await).await;
+        retry_until_success(async || second_bucket_client.delete("half").await).await;
         assert!(try_put(&first_bucket_client, "more", 1).await);
         let show_output = run_admin_expecting_success(&cluster, &["quota", "show"]);
         assert!(
@@ -256,7 +256,7 @@ fn first_release_fixture_usage() -> Usage {
 }
 
 #[test]
-fn usage_counts_data_from_first_release() {
+fn usage_includes_objects_written_by_first_release() {
     let Some(python) = python_tool("python") else {
         return;
     };
@@ -291,7 +291,8 @@ fn usage_counts_data_from_first_release() {
     );
     block_on(async {
         let metadata = connect(
-            &cluster_section_of(&cluster.dir).expect("failed to read the cluster's configuration"),
+            &read_local_cluster_section(&cluster.dir)
+                .expect("failed to read the cluster's configuration"),
         )
         .await
         .expect("failed to connect to the metadata service");
@@ -320,7 +321,7 @@ fn usage_counts_data_from_first_release() {
 }
 
 #[test]
-fn user_commands_accept_any_of_a_users_keys_and_reject_unprintable_names() {
+fn user_commands_accept_any_access_key_of_user_and_reject_unprintable_names() {
     let Some(aws) = python_tool("aws") else {
         return;
     };

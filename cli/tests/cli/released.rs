@@ -33,7 +33,7 @@ fn released_path(name: &str) -> String {
 }
 
 #[test]
-fn released_store_opens_intact() {
+fn data_from_first_release_is_readable() {
     let Some(python) = python_tool("python") else {
         return;
     };
@@ -43,14 +43,14 @@ fn released_store_opens_intact() {
 }
 
 #[test]
-fn released_config_files_are_accepted() {
+fn config_files_from_first_release_are_accepted() {
     let mut command = Command::new("bash");
     command.arg(released_path("config.sh"));
     run_released_script(command);
 }
 
 #[test]
-fn released_scripts_keep_working() {
+fn scripts_for_first_release_keep_working() {
     let mut command = Command::new("bash");
     command.args([&released_path("cli.sh"), "--short"]);
     run_released_script(command);
@@ -59,7 +59,7 @@ fn released_scripts_keep_working() {
 /// The archived data directory was created at a different path, so this test also checks that a
 /// directory made by `tenfour up` still works after it is moved.
 #[test]
-fn data_from_release_be64bb09_opens_intact() {
+fn data_from_release_be64bb09_is_readable() {
     let Some(python) = python_tool("python") else {
         return;
     };

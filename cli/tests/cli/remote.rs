@@ -21,11 +21,11 @@ fn run_scenario(name: &str) {
 }
 
 #[test]
-fn one_host_starts_and_replaces_a_disk_without_edits() {
+fn one_host_starts_and_replaces_a_disk_without_config_edits() {
     run_scenario("one-host");
 }
 
 #[test]
-fn four_hosts_start_without_edits_and_are_operated_through_a_gateway() {
+fn four_hosts_start_without_config_edits_and_are_administered_through_a_gateway() {
     run_scenario("four-hosts");
 }

@@ -4,7 +4,8 @@
 mod recovery;
 
 use crate::common::{
-    ChildGuard, TestCluster, TestDirectory, block_on, eventually, send_signal, tenfour_binary,
+    ChildGuard, TestCluster, TestDirectory, block_on, retry_until_success, send_signal,
+    tenfour_binary,
 };
 use bytes::Bytes;
 use rustix::process::geteuid;
@@ -141,11 +142,12 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         sleep(Duration::from_millis(100));
     }
 
-    let failed_output = run_admin(&dir, &["restore-metadata"]);
+    let restore_while_running_output = run_admin(&dir, &["restore-metadata"]);
     assert!(
-        !failed_output.status.success() && output_text(&failed_output).contains("running"),
+        !restore_while_running_output.status.success()
+            && output_text(&restore_while_running_output).contains("running"),
         "{}",
-        output_text(&failed_output)
+        output_text(&restore_while_running_output)
     );
     // Destroy all replicas at once. The supervisor is still running, and restarts them with empty
     // directories.
@@ -159,11 +161,11 @@ fn metadata_is_restored_from_disks_after_total_loss() {
     // The restarted replicas must not bootstrap an empty cluster. If they did, this read would soon
     // fail with NoSuchBucket.
     let read_future = async { cluster.client(0, "kept").get_bytes("old/1", None).await };
-    let response =
+    let read_result =
         block_on(async { tokio::time::timeout(Duration::from_secs(15), read_future).await });
     assert!(
-        !matches!(response, Ok(Ok(_))) && !format!("{response:?}").contains("NoSuch"),
-        "{response:?}"
+        !matches!(read_result, Ok(Ok(_))) && !format!("{read_result:?}").contains("NoSuch"),
+        "{read_result:?}"
     );
     cluster.stop();
     // Restarting the whole cluster must not bootstrap a new metadata service either, because the
@@ -185,11 +187,12 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         first_replica_config.contains("bootstrap = false"),
         "{first_replica_config}"
     );
-    let failed_output = run_admin(&dir, &["restore-metadata"]);
+    let restore_while_running_output = run_admin(&dir, &["restore-metadata"]);
     assert!(
-        !failed_output.status.success() && output_text(&failed_output).contains("--replace"),
+        !restore_while_running_output.status.success()
+            && output_text(&restore_while_running_output).contains("--replace"),
         "{}",
-        output_text(&failed_output)
+        output_text(&restore_while_running_output)
     );
 
     for replica in 2..=3 {
@@ -201,12 +204,12 @@ fn metadata_is_restored_from_disks_after_total_loss() {
     if geteuid().is_root() {
         let cluster_file = dir.join("cluster.toml");
         chown(&cluster_file, Some(65_534), None).expect("failed to change the owner");
-        let failed_output = run_admin(&dir, &["restore-metadata", "--replace"]);
+        let restore_while_running_output = run_admin(&dir, &["restore-metadata", "--replace"]);
         assert!(
-            !failed_output.status.success()
-                && output_text(&failed_output).contains("owned by user 65534"),
+            !restore_while_running_output.status.success()
+                && output_text(&restore_while_running_output).contains("owned by user 65534"),
             "{}",
-            output_text(&failed_output)
+            output_text(&restore_while_running_output)
         );
         chown(&cluster_file, Some(0), None).expect("failed to restore the owner");
     }
@@ -294,7 +297,7 @@ fn metadata_is_restored_from_disks_after_total_loss() {
             "a delete marker should hide the object"
         );
         for (number, version_id) in version_ids.iter().enumerate().take(2) {
-            let response = versioned_client
+            let read_result = versioned_client
                 .ask(
                     "GET",
                     Some("k"),
@@ -304,7 +307,7 @@ fn metadata_is_restored_from_disks_after_total_loss() {
                 )
                 .await;
             assert_eq!(
-                response.expect("the object should exist").body,
+                read_result.expect("the object should exist").body,
                 object_body(number),
                 "version {number}"
             );
@@ -399,11 +402,11 @@ fn bootstrap_requires_empty_nodes() {
     };
     let marker_paths =
         ["config.toml.founded", "data.founded"].map(|name| dir.join("meta-1").join(name));
-    let has_markers = || marker_paths.iter().all(|marker| marker.exists());
+    let replica_has_bootstrap_markers = || marker_paths.iter().all(|marker| marker.exists());
     let node_has_metadata_marker = || dir.join("node-01/target/metadata").exists();
     wait_until(
         "the replica and a node have written their bootstrap markers",
-        &|| has_markers() && node_has_metadata_marker(),
+        &|| replica_has_bootstrap_markers() && node_has_metadata_marker(),
     );
     let remove_metadata = || {
         for replica in 1..=3 {
@@ -433,7 +436,10 @@ fn bootstrap_requires_empty_nodes() {
             .log("node-01")
             .contains("the metadata was reinitialised")
     });
-    wait_until("the bootstrap markers are written again", &has_markers);
+    wait_until(
+        "the bootstrap markers are written again",
+        &replica_has_bootstrap_markers,
+    );
     cluster.stop();
 
     // Delete the metadata and all node directories. With empty nodes, a new bootstrap must succeed.
@@ -455,11 +461,11 @@ fn bootstrap_requires_empty_nodes() {
 
 /// Three hosts with distinct addresses. Each runs a metadata replica and a node; the third also
 /// runs a gateway.
-struct Hosts {
+struct ThreeHostCluster {
     test_dir: TestDirectory,
 }
 
-impl Hosts {
+impl ThreeHostCluster {
     fn new() -> Self {
         let test_dir = TestDirectory::new();
         let dir = test_dir.path().display();
@@ -563,7 +569,7 @@ impl Hosts {
 
 #[test]
 fn hosts_restore_from_last_replica_or_from_node_backup() {
-    let hosts = Hosts::new();
+    let hosts = ThreeHostCluster::new();
     let mut replicas = hosts.start_all("meta");
     let mut nodes = hosts.start_all("node");
     let (are_groups_created, text) = hosts.admin(&["lay-groups"]);
@@ -579,17 +585,17 @@ fn hosts_restore_from_last_replica_or_from_node_backup() {
     );
     let client = client.expect("a client");
     let put_object = async |key: &str, body_seed| {
-        eventually(async || client.put(key, object_body(body_seed)).await).await;
+        retry_until_success(async || client.put(key, object_body(body_seed)).await).await;
     };
     let assert_readable = async |key: &str, body_seed| {
         assert_eq!(
-            eventually(async || client.get_bytes(key, None).await).await,
+            retry_until_success(async || client.get_bytes(key, None).await).await,
             object_body(body_seed),
             "{key}"
         );
     };
     block_on(async {
-        eventually(async || client.create_bucket().await).await;
+        retry_until_success(async || client.create_bucket().await).await;
         put_object("old", 3).await;
     });
     let (is_backed_up, text) = hosts.admin(&["backup-metadata"]);

@@ -30,7 +30,7 @@ fn run_tenfour(cluster: &TestCluster, arguments: &[&str]) -> (bool, String) {
     )
 }
 
-fn status(cluster: &TestCluster) -> serde_json::Value {
+fn fetch_status_json(cluster: &TestCluster) -> serde_json::Value {
     let started_at = Instant::now();
     loop {
         // The status may be unavailable briefly while there is no leader.
@@ -41,7 +41,7 @@ fn status(cluster: &TestCluster) -> serde_json::Value {
     }
 }
 
-fn pattern(number: u64) -> Pattern {
+fn object_pattern(number: u64) -> Pattern {
     // Include small objects, which are packed into shared stripes. After a split, some stripes then
     // hold objects of both the parent and the child metadata group.
     Pattern::new(number, [300, 20_000, 700_000][number as usize % 3] + number)
@@ -65,8 +65,8 @@ async fn run_load(clients: Vec<S3>, stop_flag: Arc<AtomicBool>) -> u64 {
         for attempt in 0.. {
             let client = &clients[attempt % clients.len()];
             let put_and_verify = async {
-                client.put(&key, pattern(number)).await?;
-                client.get_compare(&key, &pattern(number)).await
+                client.put(&key, object_pattern(number)).await?;
+                client.get_compare(&key, &object_pattern(number)).await
             };
             let Err(error) = put_and_verify.await else {
                 break;
@@ -85,7 +85,7 @@ async fn run_load(clients: Vec<S3>, stop_flag: Arc<AtomicBool>) -> u64 {
 /// Kills the metadata group's leader, and returns whether a leader was running. The supervisor
 /// restarts the killed process.
 fn kill_leader(cluster: &TestCluster, group_id: u64) -> bool {
-    let status = status(cluster);
+    let status = fetch_status_json(cluster);
     let groups = status["metadata_groups"].as_array().expect("groups");
     let leader_id_json = groups
         .iter()
@@ -122,7 +122,7 @@ fn assert_objects_intact(client: &S3, object_count: u64) {
         assert_eq!(listed_keys, expected_keys);
         for number in 0..object_count {
             client
-                .get_compare(&expected_keys[number as usize], &pattern(number))
+                .get_compare(&expected_keys[number as usize], &object_pattern(number))
                 .await
                 .expect("the object should be intact");
         }
@@ -185,10 +185,17 @@ async fn set_versioning(client: &S3, status: &str) {
 /// Suspends versioning on `copy`, so that replication fails, and writes versions that stay queued.
 /// Returns their keys and version ids.
 fn fill_replication_queue(cluster: &TestCluster) -> Vec<(String, String)> {
-    let access_key = format!("--access-key={}", cluster.credentials.access_key);
-    let secret_key = format!("--secret-key={}", cluster.credentials.secret_key);
+    let access_key_arg = format!("--access-key={}", cluster.credentials.access_key);
+    let secret_key_arg = format!("--secret-key={}", cluster.credentials.secret_key);
     let endpoint = cluster.endpoints[0].as_str();
-    let arguments = ["remote", "add", "self", endpoint, &access_key, &secret_key];
+    let arguments = [
+        "remote",
+        "add",
+        "self",
+        endpoint,
+        &access_key_arg,
+        &secret_key_arg,
+    ];
     let (is_added, output) = run_tenfour(cluster, &arguments);
     assert!(is_added, "{output}");
     block_on(async {
@@ -223,7 +230,7 @@ fn fill_replication_queue(cluster: &TestCluster) -> Vec<(String, String)> {
 /// Enables versioning again on the destination bucket of `fill_replication_queue`, and waits until
 /// `versions` have been replicated.
 fn drain_replication_queue(cluster: &TestCluster, versions: &[(String, String)]) {
-    let wait_until_pending = |count: usize| {
+    let wait_for_pending_count = |count: usize| {
         let started_at = Instant::now();
         loop {
             let (_, output) = run_tenfour(cluster, &["admin", "replication", "status", "--json"]);
@@ -235,13 +242,15 @@ fn drain_replication_queue(cluster: &TestCluster, versions: &[(String, String)])
             std::thread::sleep(Duration::from_millis(300));
         }
     };
-    wait_until_pending(versions.len());
+    wait_for_pending_count(versions.len());
     block_on(set_versioning(&cluster.client(0, "copy"), "Enabled"));
-    wait_until_pending(0);
+    wait_for_pending_count(0);
     block_on(async {
-        let copy = cluster.client(0, "copy");
+        let destination_client = cluster.client(0, "copy");
         for (key, version_id) in versions {
-            let response = copy.ask("HEAD", Some(key), &[], &[], String::new()).await;
+            let response = destination_client
+                .ask("HEAD", Some(key), &[], &[], String::new())
+                .await;
             let response = response.expect("the replicated version should exist");
             assert_eq!(
                 response.header("x-amz-version-id"),
@@ -252,7 +261,7 @@ fn drain_replication_queue(cluster: &TestCluster, versions: &[(String, String)])
 }
 
 #[test]
-fn group_move_survives_leader_kills() {
+fn metadata_group_move_survives_leader_kills() {
     let test_dir = TestDirectory::new();
     let cluster = TestCluster::start(&test_dir, 2, &[]);
     let _learner = start_learner_replica(&test_dir, &cluster);
@@ -284,7 +293,7 @@ fn group_move_survives_leader_kills() {
             assert!(has_started, "{text}");
             let (started_at, mut kill_count) = (Instant::now(), 0);
             loop {
-                let current_move = status(&cluster)["metadata_move"].clone();
+                let current_move = fetch_status_json(&cluster)["metadata_move"].clone();
                 if current_move.is_null() {
                     break;
                 }
@@ -321,7 +330,7 @@ fn group_move_survives_leader_kills() {
 }
 
 #[test]
-fn group_split_survives_leader_kills() {
+fn metadata_group_split_survives_leader_kills() {
     let test_dir = TestDirectory::new();
     let cluster = TestCluster::start(&test_dir, 2, &[]);
     let (_, output) = run_tenfour(&cluster, &["admin", "split-group"]);
@@ -356,7 +365,8 @@ fn group_split_survives_leader_kills() {
             assert!(has_started, "{text}");
             let (started_at, mut kill_count) = (Instant::now(), 0);
             loop {
-                let current_split = status(&cluster)["metadata_split"]["current"].clone();
+                let current_split =
+                    fetch_status_json(&cluster)["metadata_split"]["current"].clone();
                 if current_split.is_null() {
                     break;
                 }
@@ -372,7 +382,7 @@ fn group_split_survives_leader_kills() {
             .expect("a request of the client load failed despite retries")
     });
     assert_eq!(
-        status(&cluster)["metadata_groups"]
+        fetch_status_json(&cluster)["metadata_groups"]
             .as_array()
             .expect("groups")
             .len(),

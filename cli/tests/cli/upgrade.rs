@@ -6,8 +6,8 @@
 //! neither sends nor stores anything that needs a newer level.
 
 use crate::common::{
-    TestCluster, TestDirectory, block_on, eventually, first_free_port, installed_tool, send_signal,
-    tenfour_binary,
+    TestCluster, TestDirectory, block_on, first_free_port, installed_tool, retry_until_success,
+    send_signal, tenfour_binary,
 };
 use crate::handles::assert_fallback_on_old_gateway;
 use std::os::unix::fs::PermissionsExt;
@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tenfour_client::native::{Client, ClientConfig, GetItem, PutItem};
 use tenfour_client::{Pattern, S3};
-use tenfour_daemon::connect::{cluster_section_of, connect};
+use tenfour_daemon::connect::{connect, read_local_cluster_section};
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::{
     ClusterCommand, ClusterQuery, ClusterResponse, IndexQuery, IndexResponse,
@@ -34,7 +34,7 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Background load: writes and reads objects through all gateways until stopped.
 struct BackgroundLoad {
-    stop: Arc<AtomicBool>,
+    stop_flag: Arc<AtomicBool>,
     task: tokio::task::JoinHandle<u64>,
     retry_count: Arc<AtomicU64>,
 }
@@ -82,7 +82,7 @@ impl BackgroundLoad {
             number
         });
         Self {
-            stop,
+            stop_flag: stop,
             task,
             retry_count,
         }
@@ -90,7 +90,7 @@ impl BackgroundLoad {
 
     /// Stops the load. Returns the number of objects written and read, and the number of retries.
     async fn finish(self) -> (u64, u64) {
-        self.stop.store(true, Ordering::Relaxed);
+        self.stop_flag.store(true, Ordering::Relaxed);
         (
             self.task
                 .await
@@ -112,18 +112,18 @@ async fn restart_with_level(
         let config_path = cluster.dir.join(name).join("config.toml");
         let text = std::fs::read_to_string(&config_path)
             .expect("failed to read the process's configuration");
-        let other_lines: Vec<&str> = text
+        let lines_without_level: Vec<&str> = text
             .lines()
             .filter(|line| !line.starts_with("level = "))
             .collect();
-        let pinned_section_header =
+        let cluster_header_with_level =
             pinned_level.map_or(String::new(), |level| format!("[cluster]\nlevel = {level}"));
-        let text = if pinned_section_header.is_empty() {
-            other_lines.join("\n")
+        let text = if cluster_header_with_level.is_empty() {
+            lines_without_level.join("\n")
         } else {
-            other_lines
+            lines_without_level
                 .join("\n")
-                .replace("[cluster]", &pinned_section_header)
+                .replace("[cluster]", &cluster_header_with_level)
         };
         std::fs::write(&config_path, text).expect("failed to write the process's configuration");
     }
@@ -277,14 +277,15 @@ async fn wait_for_stripe_index(metadata: &Metadata) {
 /// Nodes at feature level 1 report neither the actual nor the configured rate of shard moves, so
 /// `status` cannot estimate the time left.
 #[test]
-fn status_works_at_first_level_while_shards_move() {
+fn status_works_at_feature_level_1_while_shards_move() {
     let test_dir = TestDirectory::new();
     let cluster = TestCluster::start(&test_dir, 1, &["--nodes", "5", "--level", "1"]);
     // Pause the nodes, so that the shard moves do not complete.
     send_signal(&cluster.pids("node"), "-STOP");
     block_on(async {
         let metadata = connect(
-            &cluster_section_of(&cluster.dir).expect("failed to read the cluster's configuration"),
+            &read_local_cluster_section(&cluster.dir)
+                .expect("failed to read the cluster's configuration"),
         )
         .await
         .expect("failed to connect to the metadata service");
@@ -311,7 +312,7 @@ fn status_works_at_first_level_while_shards_move() {
 /// Raising a cluster from level 1 directly to the newest level must also enable the features of
 /// level 2.
 #[test]
-fn cluster_is_raised_from_first_to_newest_level() {
+fn feature_level_is_raised_from_1_directly_to_newest() {
     let test_dir = TestDirectory::new();
     let cluster = TestCluster::start(&test_dir, 1, &["--nodes", "1", "--level", "1"]);
     block_on(async {
@@ -327,7 +328,8 @@ fn cluster_is_raised_from_first_to_newest_level() {
                 .expect("failed to store the object");
         }
         let metadata = connect(
-            &cluster_section_of(&cluster.dir).expect("failed to read the cluster's configuration"),
+            &read_local_cluster_section(&cluster.dir)
+                .expect("failed to read the cluster's configuration"),
         )
         .await
         .expect("failed to connect to the metadata service");
@@ -340,7 +342,7 @@ fn cluster_is_raised_from_first_to_newest_level() {
 }
 
 #[test]
-fn rolling_upgrade_and_rollback_fail_no_requests() {
+fn clients_with_retries_see_no_errors_during_rolling_upgrade_and_rollback() {
     let test_dir = TestDirectory::new();
     let cluster = TestCluster::start(&test_dir, 2, &["--level", &FIRST_RELEASE_LEVEL.to_string()]);
     let node_names = |numbers: std::ops::RangeInclusive<u32>| {
@@ -357,7 +359,8 @@ fn rolling_upgrade_and_rollback_fail_no_requests() {
             .await
             .expect("failed to store the object");
         let metadata = connect(
-            &cluster_section_of(&cluster.dir).expect("failed to read the cluster's configuration"),
+            &read_local_cluster_section(&cluster.dir)
+                .expect("failed to read the cluster's configuration"),
         )
         .await
         .expect("failed to connect to the metadata service");
@@ -582,7 +585,8 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
             .await
             .expect("failed to create the bucket");
         let metadata = connect(
-            &cluster_section_of(&cluster.dir).expect("failed to read the cluster's configuration"),
+            &read_local_cluster_section(&cluster.dir)
+                .expect("failed to read the cluster's configuration"),
         )
         .await
         .expect("failed to connect to the metadata service");
@@ -611,14 +615,14 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
         };
         // Bucket tags represent settings in this test. They are written through the first gateway,
         // and read through both gateways.
-        let tag_bucket = async |phase: &str| {
+        let create_tagged_bucket = async |phase: &str| {
             let client = cluster.client(0, phase);
             let tags = format!(
                 "<Tagging><TagSet><Tag><Key>phase</Key><Value>{phase}</Value></Tag></TagSet></Tagging>"
             );
-            eventually(async || client.create_bucket().await).await;
+            retry_until_success(async || client.create_bucket().await).await;
             let body = bytes::Bytes::from(tags);
-            eventually(async || {
+            retry_until_success(async || {
                 client
                     .ask("PUT", None, &[("tagging", "")], &[], body.clone())
                     .await
@@ -630,7 +634,7 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
                 (0..2).flat_map(|gateway| phases.iter().map(move |phase| (gateway, phase)))
             {
                 let client = cluster.client(gateway, phase);
-                let response = eventually(async || {
+                let response = retry_until_success(async || {
                     client
                         .ask("GET", None, &[("tagging", "")], &[], bytes::Bytes::new())
                         .await
@@ -644,12 +648,12 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
         };
 
         assert_fallback_on_old_gateway(&cluster).await;
-        tag_bucket("before").await;
+        create_tagged_bucket("before").await;
         assert_batches_work(&cluster, &rdma_address, "before").await;
         for name in all_processes_but_last {
             switch_binary(name, true).await;
         }
-        tag_bucket("mixed").await;
+        create_tagged_bucket("mixed").await;
         assert_tagged(&["before", "mixed"]).await;
         assert_batches_work(&cluster, &rdma_address, "mixed").await;
         let (raise_succeeded, error_text) = run_admin_level(&cluster, &["--raise"]);
@@ -661,14 +665,14 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
         for name in all_processes_but_last.iter().rev() {
             switch_binary(name, false).await;
         }
-        tag_bucket("back").await;
+        create_tagged_bucket("back").await;
         assert_tagged(&["before", "mixed", "back"]).await;
 
         for name in &processes {
             switch_binary(name, true).await;
         }
         raise_level(&cluster, &metadata).await;
-        tag_bucket("after").await;
+        create_tagged_bucket("after").await;
         assert_tagged(&["before", "mixed", "back", "after"]).await;
         let (object_count, _) = load.finish().await;
         assert!(object_count > 10);
@@ -687,7 +691,7 @@ fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
 /// then reports that one failure is tolerated. If the released binary is not installed, this build
 /// is pinned to that release's feature level instead.
 #[test]
-fn three_nodes_of_be64bb09_restripe_and_then_survive_the_loss_of_one() {
+fn upgraded_three_node_cluster_restripes_and_then_tolerates_one_node_failure() {
     let test_dir = TestDirectory::new();
     let launcher = test_dir.path().join("launcher");
     let release_binary =
@@ -725,7 +729,7 @@ fn three_nodes_of_be64bb09_restripe_and_then_survive_the_loss_of_one() {
         let client = cluster.client(0, "wide");
         let read_version = async |(key, version): &(String, String)| {
             let query = [("versionId", version.as_str())];
-            let response = eventually(async || {
+            let response = retry_until_success(async || {
                 client
                     .ask("GET", Some(key), &query, &[], bytes::Bytes::new())
                     .await
@@ -755,11 +759,11 @@ fn three_nodes_of_be64bb09_restripe_and_then_survive_the_loss_of_one() {
 
     let cluster = TestCluster::start(&test_dir, 1, &[&options[..], &["--level", "4"]].concat());
     block_on(async {
-        let section =
-            cluster_section_of(&cluster.dir).expect("failed to read the cluster's configuration");
+        let cluster_section = read_local_cluster_section(&cluster.dir)
+            .expect("failed to read the cluster's configuration");
         raise_level(
             &cluster,
-            &connect(&section)
+            &connect(&cluster_section)
                 .await
                 .expect("failed to connect to the metadata service"),
         )
@@ -800,19 +804,24 @@ async fn store_objects_of_every_kind(client: &S3) -> Vec<(String, String)> {
         .create_bucket()
         .await
         .expect("failed to create the bucket");
-    let upload = client
+    let upload_id = client
         .create_upload("parts")
         .await
         .expect("failed to create the multipart upload");
     let mut etags = Vec::new();
     for (number, bytes) in [(1, 5 << 20), (2, 1000)] {
         let etag = client
-            .upload_part("parts", &upload, number, Pattern::new(number.into(), bytes))
+            .upload_part(
+                "parts",
+                &upload_id,
+                number,
+                Pattern::new(number.into(), bytes),
+            )
             .await;
         etags.push(etag.expect("failed to upload a part"));
     }
     client
-        .complete_upload("parts", &upload, &etags)
+        .complete_upload("parts", &upload_id, &etags)
         .await
         .expect("failed to complete the multipart upload");
     client

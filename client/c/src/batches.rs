@@ -54,7 +54,7 @@ fn device_memory_error() -> CallError {
     CallError::invalid_argument(message.to_owned())
 }
 
-fn read_results_view(batch: GotMany) -> ViewPtr<BatchView> {
+fn batch_view_from_get_results(batch: GotMany) -> ViewPtr<BatchView> {
     let to_view = |result: Result<GotItem, Error>| match result {
         Ok(item) => {
             let object = object_view(&item.object, item.range, &batch.served.carrier);
@@ -71,7 +71,7 @@ fn read_results_view(batch: GotMany) -> ViewPtr<BatchView> {
     batch_view(batch.items.into_iter().map(to_view).collect())
 }
 
-fn write_result_view((result, item): (Result<Stored, Error>, &PutItem)) -> ResultView {
+fn result_view_from_put_result((result, item): (Result<Stored, Error>, &PutItem)) -> ResultView {
     match result {
         Ok(Stored { etag, served, .. }) => {
             let size = item.body.len() as u64;
@@ -110,7 +110,7 @@ extern "C" fn tenfour_get_many(
         let sdk = client.sdk.clone();
         let future = async move {
             let results = sdk.get_many(&bucket, &sdk_items, destination).await.1?;
-            batch.set(|| read_results_view(results));
+            batch.set(|| batch_view_from_get_results(results));
             Ok(())
         };
         Ok(PreparedCall {
@@ -149,7 +149,10 @@ extern "C" fn tenfour_put_many(
         let sdk = client.sdk.clone();
         let future = async move {
             let results = sdk.put_many(&bucket, &sdk_items).await?;
-            let views = results.into_iter().zip(&sdk_items).map(write_result_view);
+            let views = results
+                .into_iter()
+                .zip(&sdk_items)
+                .map(result_view_from_put_result);
             batch.set(|| batch_view(views.collect()));
             Ok(())
         };

@@ -18,7 +18,7 @@ use tenfour_client::native::{Error, ObjectHandle, OpenOptions, ReadMode};
 /// An open object (`tenfour_handle` in C).
 struct OpenObject {
     client: Arc<Client>,
-    handle: ObjectHandle,
+    sdk_handle: ObjectHandle,
     /// The key, followed by a NUL.
     c_key: String,
 }
@@ -34,31 +34,31 @@ impl View for DataView {
     type Owner = Box<dyn AsRef<[u8]> + Send>;
 }
 
-fn new_handle(client: &Arc<Client>, handle: ObjectHandle) -> Handle<OpenObject> {
+fn wrap_sdk_handle(client: &Arc<Client>, handle: ObjectHandle) -> Handle<OpenObject> {
     Handle::new(OpenObject {
         client: client.clone(),
         c_key: format!("{}\0", handle.key()),
-        handle,
+        sdk_handle: handle,
     })
 }
 
-fn handle_object_view(handle: &ObjectHandle) -> ViewPtr<ObjectView> {
+fn object_view_from_handle(handle: &ObjectHandle) -> ViewPtr<ObjectView> {
     object_view(handle.object(), (0, handle.size()), "")
 }
 
-fn open_results_view(
+fn batch_view_from_open_results(
     client: &Arc<Client>,
     results: impl IntoIterator<Item = Result<ObjectHandle, Error>>,
 ) -> ViewPtr<BatchView> {
     let to_view = |result: Result<ObjectHandle, Error>| match result {
-        Ok(handle) => ResultView::success(handle_object_view(&handle), 0)
-            .with_handle(new_handle(client, handle)),
+        Ok(handle) => ResultView::success(object_view_from_handle(&handle), 0)
+            .with_handle(wrap_sdk_handle(client, handle)),
         Err(error) => ResultView::failure(&error.into()),
     };
     batch_view(results.into_iter().map(to_view).collect())
 }
 
-fn read_batch_open_options(options: OptionsPtr<COpenOptions>) -> Result<OpenOptions, CallError> {
+fn parse_batch_open_options(options: OptionsPtr<COpenOptions>) -> Result<OpenOptions, CallError> {
     let options = options.read()?.to_sdk_options()?;
     if options.version.is_some() {
         let message = "a version id belongs to one object: pass it to tenfour_open, or omit it";
@@ -76,7 +76,7 @@ fn run_handle_call<C: Future<Output = Result<(), CallError>> + Send + 'static>(
     let object = handle.required("handle");
     let client = object.clone().map(|object| object.client.clone());
     run_call(client, call, |client| {
-        prepare(client, object?.handle.clone())
+        prepare(client, object?.sdk_handle.clone())
     })
 }
 
@@ -96,7 +96,7 @@ extern "C" fn tenfour_open(
         let (handle, client) = (handle.require_non_null("handle")?, client.clone());
         let future = async move {
             let opened_handle = client.sdk.open(&bucket, &key, &options).await?;
-            handle.set(|| new_handle(&client, opened_handle));
+            handle.set(|| wrap_sdk_handle(&client, opened_handle));
             Ok(())
         };
         Ok(PreparedCall::without_memory(future, false))
@@ -119,11 +119,11 @@ extern "C" fn tenfour_open_many(
         let keys: Vec<String> = keys
             .map(|key| key.to_required_string("key"))
             .collect::<Result<_, _>>()?;
-        let options = read_batch_open_options(options)?;
+        let options = parse_batch_open_options(options)?;
         let (batch, client) = (batch.require_non_null("batch")?, client.clone());
         let future = async move {
             let results = client.sdk.open_many(&bucket, &keys, &options).await;
-            batch.set(|| open_results_view(&client, results));
+            batch.set(|| batch_view_from_open_results(&client, results));
             Ok(())
         };
         Ok(PreparedCall::without_memory(future, false))
@@ -142,11 +142,11 @@ extern "C" fn tenfour_open_prefix(
     run_call(client.required("client"), &call, |client| {
         let bucket = bucket.to_required_string("bucket")?;
         let prefix = prefix.to_optional_string("prefix")?.unwrap_or_default();
-        let options = read_batch_open_options(options)?;
+        let options = parse_batch_open_options(options)?;
         let (batch, client) = (batch.require_non_null("batch")?, client.clone());
         let future = async move {
             let handles = client.sdk.open_prefix(&bucket, &prefix, &options).await?;
-            batch.set(|| open_results_view(&client, handles.into_iter().map(Ok)));
+            batch.set(|| batch_view_from_open_results(&client, handles.into_iter().map(Ok)));
             Ok(())
         };
         Ok(PreparedCall::without_memory(future, false))
@@ -170,7 +170,7 @@ fn try_read_mapped(
         return None;
     }
     let _call_guard = object.client.register_call().ok()?;
-    let read = |destination: &mut [u8]| object.handle.try_read_at(offset, destination);
+    let read = |destination: &mut [u8]| object.sdk_handle.try_read_at(offset, destination);
     object
         .client
         .memory
@@ -214,7 +214,11 @@ extern "C" fn tenfour_handle_read(
     })
 }
 
-async fn read_copy(handle: &ObjectHandle, offset: u64, size: usize) -> Result<Vec<u8>, CallError> {
+async fn read_into_new_vec(
+    handle: &ObjectHandle,
+    offset: u64,
+    size: usize,
+) -> Result<Vec<u8>, CallError> {
     let mut data = Vec::new();
     data.try_reserve_exact(size).map_err(|_| {
         CallError::invalid_argument(format!(
@@ -247,7 +251,7 @@ extern "C" fn tenfour_handle_view(
         let future = async move {
             let data: Box<dyn AsRef<[u8]> + Send> = match handle.try_view(offset..offset + length) {
                 Some(mapped_view) => Box::new(mapped_view),
-                None => Box::new(read_copy(&handle, offset, length as usize).await?),
+                None => Box::new(read_into_new_vec(&handle, offset, length as usize).await?),
             };
             view.set(|| data_view(data));
             Ok(())
@@ -292,7 +296,7 @@ extern "C" fn tenfour_handle_key(
     length: OutPtr<usize>,
 ) -> *const c_char {
     handle.clone_arc().map_or(std::ptr::null(), |object| {
-        length.set(|| object.handle.key().len());
+        length.set(|| object.sdk_handle.key().len());
         object.c_key.as_ptr().cast()
     })
 }
@@ -300,14 +304,16 @@ extern "C" fn tenfour_handle_key(
 #[unsafe(no_mangle)]
 extern "C" fn tenfour_handle_object(handle: Handle<OpenObject>) -> ViewPtr<ObjectView> {
     let object = handle.clone_arc();
-    object.map_or(ViewPtr::NULL, |object| handle_object_view(&object.handle))
+    object.map_or(ViewPtr::NULL, |object| {
+        object_view_from_handle(&object.sdk_handle)
+    })
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn tenfour_handle_mode(handle: Handle<OpenObject>) -> *const c_char {
     catch_panic_or(std::ptr::null(), || {
         let object = handle.clone_arc();
-        match object.map(|object| object.handle.mode()) {
+        match object.map(|object| object.sdk_handle.mode()) {
             Some(ReadMode::Mapped) => c"mapped".as_ptr(),
             Some(ReadMode::RdmaRead) => c"rdma-read".as_ptr(),
             Some(ReadMode::Request) => c"request".as_ptr(),

@@ -36,7 +36,7 @@ pub const ZERO_COPY_BYTES_MIN: usize = 64 << 10;
 /// Alignment of allocated buffers.
 const PAGE_BYTES: usize = 4096;
 /// How often `tenfour_buffer_free` checks whether calls still use the buffer.
-const POLL_INTERVAL: Duration = Duration::from_millis(1);
+const BUFFER_FREE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// How long a finished call waits for the gateway to stop accessing the caller's memory. When this
 /// expires, the client disconnects to end that access.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -47,17 +47,17 @@ type ReleaseReceiver = watch::Receiver<()>;
 type AddressRange = (usize, usize);
 
 /// Page-aligned memory that this library allocated.
-struct Pages {
+struct PageAllocation {
     start: NonNull<u8>,
     layout: Layout,
 }
 
-// SAFETY: `Pages` owns plain memory, and exposes only its address.
-unsafe impl Send for Pages {}
+// SAFETY: `PageAllocation` owns plain memory, and exposes only its address.
+unsafe impl Send for PageAllocation {}
 // SAFETY: as above.
-unsafe impl Sync for Pages {}
+unsafe impl Sync for PageAllocation {}
 
-impl Pages {
+impl PageAllocation {
     fn new(size: usize) -> Result<Self, CallError> {
         let allocation_error =
             || CallError::invalid_argument(format!("failed to allocate a buffer of {size} bytes"));
@@ -69,7 +69,7 @@ impl Pages {
     }
 }
 
-impl Drop for Pages {
+impl Drop for PageAllocation {
     fn drop(&mut self) {
         // SAFETY: allocated with this layout, and freed once.
         unsafe { dealloc(self.start.as_ptr(), self.layout) };
@@ -80,7 +80,7 @@ impl Drop for Pages {
 struct CallerMemory {
     slice: RawSlice,
     is_writable: bool,
-    _pages: Option<Pages>,
+    _pages: Option<PageAllocation>,
     _release_tx: watch::Sender<()>,
 }
 
@@ -147,7 +147,7 @@ pub enum WriteSource {
 pub struct MemoryTracker {
     sdk: Client,
     registered_regions: Mutex<BTreeMap<AddressRange, RegisteredRegion>>,
-    pid: u32,
+    creator_pid: u32,
 }
 
 /// Tracks the caller's memory while one call uses it.
@@ -219,14 +219,14 @@ impl MemoryTracker {
         Self {
             sdk,
             registered_regions: Mutex::default(),
-            pid: std::process::id(),
+            creator_pid: std::process::id(),
         }
     }
 
     /// Returns whether this process is a forked child of the process that created the client. A
     /// child inherits the memory, but not the client's threads or RDMA devices.
     pub fn is_inherited(&self) -> bool {
-        self.pid != std::process::id()
+        self.creator_pid != std::process::id()
     }
 
     /// Closes the file descriptors that a forked child inherited from the parent's gateway
@@ -246,11 +246,11 @@ impl MemoryTracker {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn adopt_host(
+    fn wrap_host_memory(
         &self,
         slice: RawSlice,
         is_writable: bool,
-        pages: Option<Pages>,
+        pages: Option<PageAllocation>,
     ) -> (Region, ReleaseReceiver) {
         let (release_tx, release_rx) = watch::channel(());
         let caller_memory = CallerMemory {
@@ -282,7 +282,7 @@ impl MemoryTracker {
             return (region, offset..offset + slice.bytes, borrowed_memory);
         }
         drop(regions);
-        let (region, release_rx) = self.adopt_host(slice, is_writable, None);
+        let (region, release_rx) = self.wrap_host_memory(slice, is_writable, None);
         (
             region,
             0..slice.bytes,
@@ -365,12 +365,12 @@ impl MemoryTracker {
 
     /// Allocates a zeroed, reusable buffer.
     pub fn allocate(self: &Arc<Self>, size: usize) -> Result<RegisteredBuffer, CallError> {
-        let pages = Pages::new(size)?;
+        let pages = PageAllocation::new(size)?;
         let slice = RawSlice {
             start: pages.start,
             bytes: size,
         };
-        self.register(slice, true, self.adopt_host(slice, true, Some(pages)))
+        self.register(slice, true, self.wrap_host_memory(slice, true, Some(pages)))
     }
 
     /// Makes the caller's host memory a reusable buffer.
@@ -378,7 +378,7 @@ impl MemoryTracker {
         self: &Arc<Self>,
         slice: RawSlice,
     ) -> Result<RegisteredBuffer, CallError> {
-        self.register(slice, false, self.adopt_host(slice, true, None))
+        self.register(slice, false, self.wrap_host_memory(slice, true, None))
     }
 
     /// Makes the caller's GPU memory a reusable buffer.
@@ -415,7 +415,7 @@ impl MemoryTracker {
             RegisteredRegion { region, release_rx },
         );
         Ok(RegisteredBuffer {
-            memory: self.clone(),
+            tracker: self.clone(),
             slice,
             is_library_owned,
         })
@@ -429,7 +429,7 @@ async fn wait_until_released(release_rx: &mut ReleaseReceiver) {
 
 /// A reusable buffer (`tenfour_buffer` in C).
 pub struct RegisteredBuffer {
-    memory: Arc<MemoryTracker>,
+    tracker: Arc<MemoryTracker>,
     slice: RawSlice,
     is_library_owned: bool,
 }
@@ -443,14 +443,14 @@ impl RegisteredBuffer {
     /// Returns whether this process is a forked child of the process that created the buffer's
     /// client.
     pub fn is_inherited(&self) -> bool {
-        self.memory.is_inherited()
+        self.tracker.is_inherited()
     }
 
     /// Unregisters the buffer. If the caller allocated the memory, blocks until no call uses that
     /// memory any more.
     pub fn unregister(&self) {
         let Some(RegisteredRegion { region, release_rx }) = self
-            .memory
+            .tracker
             .lock_regions()
             .remove(&address_range(self.slice))
         else {
@@ -458,7 +458,7 @@ impl RegisteredBuffer {
         };
         drop(region);
         while !self.is_library_owned && release_rx.has_changed().is_ok() {
-            std::thread::sleep(POLL_INTERVAL);
+            std::thread::sleep(BUFFER_FREE_POLL_INTERVAL);
         }
     }
 }

@@ -68,8 +68,8 @@ async fn read_to_host(
     (is_registered, release_flag): (bool, &ReleaseFlag),
 ) -> Result<Got, Error> {
     let (capacity, ObjectName { bucket, key }) = (host_buffer.len(), object_name);
-    let is_small_unregistered = (1..ZERO_COPY_BYTES_MIN).contains(&capacity) && !is_registered;
-    if is_small_unregistered && client.sdk.transport().await? == "verbs" {
+    let is_too_small_to_register = (1..ZERO_COPY_BYTES_MIN).contains(&capacity) && !is_registered;
+    if is_too_small_to_register && client.sdk.transport().await? == "verbs" {
         let pool_buffer = client.sdk.buffer(capacity).await?;
         let (pool_buffer, result) = client
             .sdk

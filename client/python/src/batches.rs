@@ -17,13 +17,13 @@ use tenfour_client::native::{
 const GUESSED_ITEM_BYTES: usize = 128 << 10;
 /// If the items still to be read average more than this, they are left to single GETs, which are
 /// faster because they avoid the copy out of the staging buffer.
-const BATCHED_ITEM_BYTES_MAX: u64 = 1 << 20;
+const BATCH_AVERAGE_ITEM_BYTES_MAX: u64 = 1 << 20;
 /// Maximum size of the staging buffer for one batch request.
 const STAGING_BYTES_MAX: usize = 32 << 20;
 
 /// A key, a start offset and an exclusive end offset. A start of `-n` selects the object's last `n`
 /// bytes.
-type ItemTuple = (String, i64, Option<u64>);
+type KeyAndRangeTuple = (String, i64, Option<u64>);
 /// The item's offset in the buffer, its length, its offset in the object, and the object's
 /// metadata.
 type ItemReadTuple = (usize, usize, u64, ObjectTuple);
@@ -32,7 +32,7 @@ type ItemReadTuple = (usize, usize, u64, ObjectTuple);
 type BatchReadTuple = (Vec<ItemOutcome<ItemReadTuple>>, u64, String);
 /// The ETag, the name of the client-to-gateway transport, and the name of the gateway-to-node
 /// transport.
-type StoredTuple = (String, String, String);
+type PutResultTuple = (String, String, String);
 
 /// An item's result as Python sees it: a value or an exception object.
 #[derive(IntoPyObject)]
@@ -52,7 +52,7 @@ impl<T> ItemOutcome<T> {
     }
 }
 
-fn to_get_item((key, start, stop): ItemTuple) -> GetItem {
+fn to_get_item((key, start, stop): KeyAndRangeTuple) -> GetItem {
     GetItem::new(key).with_range(match (start, stop) {
         (0, None) => Range::All,
         (..0, _) => Range::Last(start.unsigned_abs()),
@@ -95,7 +95,7 @@ pub fn get_many(
     py: Python<'_>,
     client: &NativeClient,
     bucket: &str,
-    items: Vec<ItemTuple>,
+    items: Vec<KeyAndRangeTuple>,
 ) -> PyResult<Vec<Option<ItemOutcome<Py<PyBytes>>>>> {
     let core = client.core(py)?;
     let mut outcomes: Vec<_> = items.iter().map(|_| None).collect();
@@ -125,7 +125,7 @@ pub fn get_many(
         let is_stuck = are_sizes_known && pending_indexes_and_items.0.len() == requested_count;
         if is_stuck
             || batch.missing_bytes
-                > pending_indexes_and_items.0.len() as u64 * BATCHED_ITEM_BYTES_MAX
+                > pending_indexes_and_items.0.len() as u64 * BATCH_AVERAGE_ITEM_BYTES_MAX
         {
             break;
         }
@@ -140,7 +140,7 @@ pub fn get_many_into(
     py: Python<'_>,
     client: &NativeClient,
     bucket: &str,
-    items: Vec<ItemTuple>,
+    items: Vec<KeyAndRangeTuple>,
     buffer: &Bound<'_, PyAny>,
 ) -> PyResult<BatchReadTuple> {
     let core = client.core(py)?;
@@ -176,7 +176,7 @@ pub fn put_many(
     objects: Vec<(String, Bound<'_, PyAny>)>,
     headers: Vec<(String, String)>,
     only_if_absent: bool,
-) -> PyResult<Vec<ItemOutcome<StoredTuple>>> {
+) -> PyResult<Vec<ItemOutcome<PutResultTuple>>> {
     let core = client.core(py)?;
     let options = PutOptions {
         headers: Headers(headers),

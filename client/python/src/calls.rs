@@ -420,7 +420,7 @@ impl ClientCore {
     ) -> Result<usize, Error> {
         let capacity = memory.bytes();
         let uses_rdma_device =
-            !self.is_copied_read(handle, capacity) && self.uses_rdma_device().await?;
+            !self.read_uses_cpu_copy(handle, capacity) && self.uses_rdma_device().await?;
         let RegionSlice { region, offset } = self.adopt(memory, uses_rdma_device);
         self.read_handle_range(handle, position, &region, offset..offset + capacity)
             .await
@@ -435,7 +435,7 @@ impl ClientCore {
         region: &HostRegion,
         range: std::ops::Range<usize>,
     ) -> Result<usize, Error> {
-        if self.is_copied_read(handle, range.len()) {
+        if self.read_uses_cpu_copy(handle, range.len()) {
             let mut destination = writable_slice(region, range)?;
             let read_future = handle.read_at(position, &mut destination);
             return read_future
@@ -452,7 +452,7 @@ impl ClientCore {
 
     /// Returns whether a read through a handle copies the data with the CPU. The destination memory
     /// then needs no registration.
-    fn is_copied_read(&self, handle: &ObjectHandle, length: usize) -> bool {
+    fn read_uses_cpu_copy(&self, handle: &ObjectHandle, length: usize) -> bool {
         length < self.zero_copy_min_bytes.max(1)
             || matches!(handle.mode(), ReadMode::Mapped | ReadMode::RdmaRead)
     }
@@ -502,15 +502,19 @@ impl ClientCore {
             .filter(|len| *len <= range.len());
         let read_len = read_len
             .ok_or_else(|| Error::Refused(buffer_too_small_error(needed_bytes, range.len())))?;
-        let pinned_request = ReadRequest {
+        let request_with_etag = ReadRequest {
             bucket,
             key,
             start: head_response.range.0,
             stop: None,
             etag: Some(head_response.object.etag),
         };
-        self.read_exact_into(&pinned_request, region, range.start..range.start + read_len)
-            .await?;
+        self.read_exact_into(
+            &request_with_etag,
+            region,
+            range.start..range.start + read_len,
+        )
+        .await?;
         Ok((
             read_len,
             ReadResult {

@@ -23,7 +23,7 @@ use tenfour_types::native::VersionSelector;
 /// The result of a GET or HEAD as returned to Python: size, ETag, modification time (Unix ms),
 /// headers, the range that was read, the client-to-gateway transport, and the gateway-to-node
 /// transport.
-type ObjectInfoTuple = (
+type ReadResultTuple = (
     u64,
     String,
     u64,
@@ -106,7 +106,9 @@ impl NativeClient {
         config.answer_deadline = parse_timeout(answer_timeout_s)?;
         (config.retry.attempts_max, config.retry.overwrite) = (attempts, overwrite);
         config.retry.patience = Duration::try_from_secs_f64(patience_s).map_err(|_| {
-            PyValueError::new_err(format!("invalid patience: {patience_s} seconds; it must be finite and not negative"))
+            PyValueError::new_err(format!(
+                "invalid patience: {patience_s} seconds; it must be finite and not negative"
+            ))
         })?;
         let core = ClientCore::connect(py, config, zero_copy_from, kept_bytes, part_bytes)?;
         Ok(Self {
@@ -178,7 +180,7 @@ impl NativeClient {
         stop: Option<u64>,
         if_match: Option<&str>,
         version: Option<&str>,
-    ) -> PyResult<(Py<PyBytes>, ObjectInfoTuple)> {
+    ) -> PyResult<(Py<PyBytes>, ReadResultTuple)> {
         let core = self.core(py)?;
         let bucket = &bucket_with_version_selector(bucket, version);
         let etag = if_match.map(parse_etag_argument).transpose()?;
@@ -199,7 +201,7 @@ impl NativeClient {
             if first_chunk.len() >= total_len {
                 return Ok((
                     PyBytes::new(py, first_chunk).unbind(),
-                    to_info_tuple(read_result),
+                    to_read_result_tuple(read_result),
                 ));
             }
             let (bytes, memory) = PythonMemory::new_bytes(py, total_len)?;
@@ -225,7 +227,7 @@ impl NativeClient {
                 Ok(_) => {
                     return Ok((
                         bytes,
-                        to_info_tuple(ReadResult {
+                        to_read_result_tuple(ReadResult {
                             range: (start, end),
                             ..read_result
                         }),
@@ -245,7 +247,7 @@ impl NativeClient {
         bucket: &str,
         key: &str,
         version: Option<&str>,
-    ) -> PyResult<(Py<PyBytes>, ObjectInfoTuple)> {
+    ) -> PyResult<(Py<PyBytes>, ReadResultTuple)> {
         let core = self.core(py)?;
         let bucket = &bucket_with_version_selector(bucket, version);
         let request = ReadRequest {
@@ -259,7 +261,7 @@ impl NativeClient {
         let first_chunk = buffer.get(..read_result.bytes()).unwrap_or_default();
         Ok((
             PyBytes::new(py, first_chunk).unbind(),
-            to_info_tuple(read_result),
+            to_read_result_tuple(read_result),
         ))
     }
 
@@ -276,7 +278,7 @@ impl NativeClient {
         stop: Option<u64>,
         if_match: Option<&str>,
         version: Option<&str>,
-    ) -> PyResult<(usize, ObjectInfoTuple)> {
+    ) -> PyResult<(usize, ReadResultTuple)> {
         let core = self.core(py)?;
         let bucket = &bucket_with_version_selector(bucket, version);
         let request = ReadRequest {
@@ -288,7 +290,7 @@ impl NativeClient {
         };
         let destination = core.resolve_memory(py, Memory::from_writable_object(buffer)?)?;
         match core.wait_or_disconnect(py, || core.read_into(&request, destination))? {
-            Ok((bytes_read, read_result)) => Ok((bytes_read, to_info_tuple(read_result))),
+            Ok((bytes_read, read_result)) => Ok((bytes_read, to_read_result_tuple(read_result))),
             Err(Error::Refused(rejection)) if rejection.code == BUFFER_TOO_SMALL => Err(
                 errors::new_exception(py, BUFFER_TOO_SMALL, &rejection.message, None, false),
             ),
@@ -303,12 +305,12 @@ impl NativeClient {
         bucket: &str,
         key: &str,
         version: Option<&str>,
-    ) -> PyResult<ObjectInfoTuple> {
+    ) -> PyResult<ReadResultTuple> {
         let core = self.core(py)?;
         let bucket = &bucket_with_version_selector(bucket, version);
         let options = GetOptions::default();
         let head_response = core.wait(py, || core.client.head_object(bucket, key, &options))?;
-        Ok(to_info_tuple(ReadResult {
+        Ok(to_read_result_tuple(ReadResult {
             object: head_response.object,
             range: head_response.range,
             transport_info: head_response.served,
@@ -539,7 +541,7 @@ pub fn to_object_tuple(object: ObjectInfo) -> ObjectTuple {
     (object.size, etag, object.modified_ms, object.headers.0)
 }
 
-fn to_info_tuple(read_result: ReadResult) -> ObjectInfoTuple {
+fn to_read_result_tuple(read_result: ReadResult) -> ReadResultTuple {
     let ReadResult {
         object,
         range,
@@ -578,5 +580,9 @@ fn parse_timeout(seconds: f64) -> Result<Duration, PyErr> {
     Duration::try_from_secs_f64(seconds)
         .ok()
         .filter(|timeout| !timeout.is_zero())
-        .ok_or_else(|| PyValueError::new_err(format!("invalid timeout: {seconds} seconds; it must be a finite number greater than 0")))
+        .ok_or_else(|| {
+            PyValueError::new_err(format!(
+                "invalid timeout: {seconds} seconds; it must be a finite number greater than 0"
+            ))
+        })
 }

@@ -12,7 +12,7 @@ use tenfour_client::native::{ObjectHandle, OpenOptions};
 
 /// Reads of up to this size from a memory-mapped object are copied while holding the GIL, because
 /// releasing the GIL would cost more than the copy.
-const INLINE_COPY_BYTES_MAX: u64 = 64 << 10;
+const COPY_UNDER_GIL_BYTES_MAX: u64 = 64 << 10;
 
 /// A handle to one opened version of an object. The handle keeps its client alive.
 #[pyclass(frozen, module = "tenfour._native")]
@@ -57,7 +57,7 @@ impl NativeHandle {
     /// Reads a range into a new `bytes` object.
     fn read(&self, py: Python<'_>, offset: u64, length: Option<u64>) -> PyResult<Py<PyBytes>> {
         let (core, length) = (self.core(py)?, self.clamp_length(offset, length));
-        if length <= INLINE_COPY_BYTES_MAX
+        if length <= COPY_UNDER_GIL_BYTES_MAX
             && let Some(view) = self.handle.try_view(offset..offset + length)
         {
             core.record_copy(view.len());
@@ -81,7 +81,7 @@ impl NativeHandle {
         let mut memory = Memory::from_writable_object(buffer)?;
         if let Memory::Host(memory) = &mut memory
             && let Some(destination) = memory.as_mut_slice()
-            && destination.len() as u64 <= INLINE_COPY_BYTES_MAX
+            && destination.len() as u64 <= COPY_UNDER_GIL_BYTES_MAX
             && let Some(length) = self.handle.try_read_at(offset, destination)
         {
             core.record_copy(length);

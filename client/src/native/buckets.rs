@@ -35,7 +35,7 @@ fn gateway_too_old_error() -> Failure {
 impl Client {
     /// Creates a bucket owned by this user; succeeds if the user already owns it.
     pub async fn create_bucket(&self, bucket: &str) -> Result<(), Error> {
-        let mut attempts = RetryState::new(self, RetrySafety::Safe);
+        let mut retry_state = RetryState::new(self, RetrySafety::Safe);
         let attempt_once = |route| async move {
             match route {
                 Route::Http(http) => http.create_bucket(bucket).await,
@@ -69,10 +69,10 @@ impl Client {
                 }
             }
         };
-        match self.with_retries(&mut attempts, attempt_once).await {
+        match self.with_retries(&mut retry_state, attempt_once).await {
             Err(Error::Refused(error)) if error.code == "BucketAlreadyOwnedByYou" => Ok(()),
             Err(Error::OutcomeUnknown)
-                if attempts.unknown_outcome_then_rejected_with("BucketAlreadyOwnedByYou") =>
+                if retry_state.unknown_outcome_then_rejected_with("BucketAlreadyOwnedByYou") =>
             {
                 Ok(())
             }
@@ -83,7 +83,7 @@ impl Client {
     /// Deletes an empty bucket, along with its incomplete multipart uploads.
     pub async fn delete_bucket(&self, bucket: &str) -> Result<(), Error> {
         let is_retry_safe = self.config().retry.overwrite;
-        let mut attempts = RetryState::new(
+        let mut retry_state = RetryState::new(
             self,
             if is_retry_safe {
                 RetrySafety::Safe
@@ -112,9 +112,9 @@ impl Client {
                 }
             }
         };
-        match self.with_retries(&mut attempts, attempt_once).await {
+        match self.with_retries(&mut retry_state, attempt_once).await {
             Err(Error::OutcomeUnknown)
-                if attempts.unknown_outcome_then_rejected_with("NoSuchBucket") =>
+                if retry_state.unknown_outcome_then_rejected_with("NoSuchBucket") =>
             {
                 Ok(())
             }
@@ -124,7 +124,7 @@ impl Client {
 
     /// Returns the buckets visible to this user, sorted by name.
     pub async fn list_buckets(&self) -> Result<Vec<Bucket>, Error> {
-        let mut attempts = RetryState::new(self, RetrySafety::ReadOnly);
+        let mut retry_state = RetryState::new(self, RetrySafety::ReadOnly);
         let attempt_once = |route| async move {
             match route {
                 Route::Http(http) => http.list_buckets().await,
@@ -141,7 +141,7 @@ impl Client {
                 }
             }
         };
-        self.with_retries(&mut attempts, attempt_once).await
+        self.with_retries(&mut retry_state, attempt_once).await
     }
 
     async fn send_bucket_request(
@@ -153,7 +153,7 @@ impl Client {
         Ok(self
             .send_simple_request(
                 link,
-                object_request(&buckets::resource(bucket), "", operation),
+                object_request(&buckets::encode_bucket_field(bucket), "", operation),
                 true,
             )
             .await?
@@ -182,7 +182,7 @@ impl Client {
             }));
             Some(entry_count)
         };
-        self.stream_over_rdma(link, &buckets::resource(""), &options, on_event)
+        self.stream_listing_over_rdma(link, &buckets::encode_bucket_field(""), &options, on_event)
             .await?;
         Ok(buckets)
     }

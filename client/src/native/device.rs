@@ -16,11 +16,11 @@ use super::config::{GetOptions, PutDestination, PutMode, PutOptions};
 use super::error::{Error, Failure, unexpected_response};
 use super::link::{GRANT_BYTES_MAX, GRANT_TTL, Link, RequestGrants};
 use super::objects::{object_request, parse_read_response};
-use super::put::{PutCall, StoredVersion, await_put_response};
-use super::ranged_read::PinnedVersion;
+use super::put::{PutCall, StoredWithVersionId, await_put_response};
+use super::ranged_read::SplitRead;
 use super::results::{Got, Served, Stored};
 use super::retry::{RetrySafety, RetryState};
-use super::versions::{is_unsupported_by_gateway, translate_unsupported_error};
+use super::versions::{is_selector_unsupported_error, translate_unsupported_error};
 use super::{Client, Route};
 use std::fmt;
 use std::ops::Range;
@@ -37,9 +37,9 @@ use tokio::time::timeout;
 /// GPU memory.
 const ZERO_COPY_BYTES_MIN: usize = 64 << 10;
 /// Required alignment of data that is hashed on the GPU.
-const ALIGN_BYTES: usize = 16;
+const GPU_HASH_ALIGN_BYTES: usize = 16;
 /// Chunk size of reads that are copied through the host.
-const CHUNK_BYTES: usize = 4 << 20;
+const HOST_COPY_CHUNK_BYTES: usize = 4 << 20;
 
 /// CUDA device memory, or a range of it, for use in one client's calls. Clones share the memory.
 #[derive(Clone)]
@@ -167,7 +167,7 @@ impl Client {
         options: &GetOptions,
     ) -> Result<Got, Error> {
         destination_region.check_writable()?;
-        let mut attempts = RetryState::new(self, RetrySafety::ReadOnly);
+        let mut retry_state = RetryState::new(self, RetrySafety::ReadOnly);
         loop {
             let result = match self.route().await {
                 Ok(route) => {
@@ -178,7 +178,7 @@ impl Client {
             };
             match result.and_then(|result| result.check_range(options)) {
                 Ok(result) => return Ok(result),
-                Err(failure) => attempts
+                Err(failure) => retry_state
                     .wait_for_retry(failure)
                     .await
                     .map_err(|error| translate_unsupported_error(bucket, error))?,
@@ -194,10 +194,10 @@ impl Client {
         source: &DeviceRegion,
         options: &PutOptions,
     ) -> Result<(Stored, Option<String>), Error> {
-        let resource = VersionSelector::ReportVersions.append_to(bucket);
+        let bucket_with_selector = VersionSelector::ReportVersions.append_to(bucket);
         let call = PutCall {
-            target: PutDestination::Object,
-            bucket: &resource,
+            object_or_part: PutDestination::Object,
+            bucket: &bucket_with_selector,
             key,
             options,
         };
@@ -205,7 +205,7 @@ impl Client {
             .put_device_with_retries(self.new_put_retry_state(options), call, source)
             .await
         {
-            Err(error) if is_unsupported_by_gateway(&resource, &error) => {
+            Err(error) if is_selector_unsupported_error(&bucket_with_selector, &error) => {
                 self.put_device_with_retries(
                     self.new_put_retry_state(options),
                     PutCall { bucket, ..call },
@@ -228,7 +228,7 @@ impl Client {
         options: &PutOptions,
     ) -> Result<Stored, Error> {
         let call = PutCall {
-            target: PutDestination::Part(upload, number),
+            object_or_part: PutDestination::Part(upload, number),
             bucket,
             key,
             options,
@@ -241,10 +241,10 @@ impl Client {
 
     async fn put_device_with_retries(
         &self,
-        mut attempts: RetryState,
+        mut retry_state: RetryState,
         call: PutCall<'_>,
         source: &DeviceRegion,
-    ) -> Result<StoredVersion, Error> {
+    ) -> Result<StoredWithVersionId, Error> {
         call.check_size(source.len())?;
         let mut digest = None;
         loop {
@@ -256,11 +256,11 @@ impl Client {
             match result {
                 Ok(Some(stored_version)) => return Ok(stored_version),
                 Ok(None) => break,
-                Err(failure) => attempts.wait_for_retry(failure).await?,
+                Err(failure) => retry_state.wait_for_retry(failure).await?,
             }
         }
         let host_copy = self.copy_to_host(source).await?;
-        self.put(&mut attempts, call, &host_copy).await
+        self.put(&mut retry_state, call, &host_copy).await
     }
 
     /// Sends a PUT in which the gateway reads the GPU memory in place. Returns `None` if the data
@@ -271,7 +271,7 @@ impl Client {
         put_call: PutCall<'_>,
         source: &DeviceRegion,
         cached_digest: &mut Option<[u8; 32]>,
-    ) -> Result<Option<StoredVersion>, Failure> {
+    ) -> Result<Option<StoredWithVersionId>, Failure> {
         if put_call.options.mode == PutMode::Push {
             return Ok(None);
         }
@@ -327,7 +327,7 @@ impl Client {
         {
             return Ok(result);
         }
-        let chunk_bytes = CHUNK_BYTES.min(self.inner.domain.pool().capacity_bytes());
+        let chunk_bytes = HOST_COPY_CHUNK_BYTES.min(self.inner.domain.pool().capacity_bytes());
         if destination_region.len() <= chunk_bytes {
             return self
                 .get_via_host_buffer(route, bucket_and_key, destination_region, options)
@@ -343,8 +343,8 @@ impl Client {
                     .await?
             }
         };
-        let pinned_version = PinnedVersion::from_head(head_response, destination_region.len())?;
-        for chunk in pinned_version.chunks(chunk_bytes) {
+        let split_read = SplitRead::from_head(head_response, destination_region.len())?;
+        for chunk in split_read.chunks(chunk_bytes) {
             let destination = destination_region
                 .slice(chunk.clone())
                 .ok_or_else(unexpected_response)?;
@@ -353,12 +353,12 @@ impl Client {
                     route,
                     bucket_and_key,
                     &destination,
-                    &pinned_version.chunk_options(&chunk),
+                    &split_read.chunk_options(&chunk),
                 )
                 .await;
-            pinned_version.check_chunk(&chunk, result)?;
+            split_read.check_chunk(&chunk, result)?;
         }
-        Ok(pinned_version.into_result())
+        Ok(split_read.into_result())
     }
 
     /// Sends a GET in which the gateway writes directly into the GPU memory. Returns `None` if the
@@ -380,7 +380,7 @@ impl Client {
                 )
                 .await;
         }
-        let pinned_version = PinnedVersion::pin_current(
+        let split_read = SplitRead::start_with_head(
             self,
             link,
             bucket_and_key,
@@ -388,7 +388,7 @@ impl Client {
             destination_region.len(),
         )
         .await?;
-        for chunk in pinned_version.chunks(GRANT_BYTES_MAX) {
+        for chunk in split_read.chunks(GRANT_BYTES_MAX) {
             let destination = destination_region
                 .slice(chunk.clone())
                 .ok_or_else(unexpected_response)?;
@@ -397,15 +397,15 @@ impl Client {
                     link,
                     bucket_and_key,
                     (exported_memory, &destination),
-                    &pinned_version.chunk_options(&chunk),
+                    &split_read.chunk_options(&chunk),
                 )
                 .await;
             let Some(result) = result.transpose() else {
                 return Ok(None);
             };
-            pinned_version.check_chunk(&chunk, result)?;
+            split_read.check_chunk(&chunk, result)?;
         }
-        Ok(Some(pinned_version.into_result()))
+        Ok(Some(split_read.into_result()))
     }
 
     async fn get_with_grant(
@@ -519,7 +519,7 @@ impl Client {
             log_copy_fallback("the connection does not use an RDMA device");
             return Ok(None);
         }
-        if !region.range.start.is_multiple_of(ALIGN_BYTES) {
+        if !region.range.start.is_multiple_of(GPU_HASH_ALIGN_BYTES) {
             log_copy_fallback("the region is not aligned to 16 bytes");
             return Ok(None);
         }

@@ -7,10 +7,10 @@ use tenfour_types::{Checksum, ChecksumKind};
 
 /// Number of bytes hashed before yielding to the runtime. Hashing this much takes a few
 /// milliseconds on a slow CPU.
-const CHUNK_BYTES: usize = 4 << 20;
+const HASH_CHUNK_BYTES: usize = 4 << 20;
 
 async fn for_each_chunk(bytes: &[u8], mut consume: impl FnMut(&[u8])) {
-    for (index, chunk) in bytes.chunks(CHUNK_BYTES).enumerate() {
+    for (index, chunk) in bytes.chunks(HASH_CHUNK_BYTES).enumerate() {
         if index > 0 {
             tokio::task::yield_now().await;
         }
@@ -156,7 +156,7 @@ mod tests {
 
     #[tokio::test]
     async fn chunked_digest_matches_one_shot() {
-        let bytes = vec![7; 2 * CHUNK_BYTES + 1];
+        let bytes = vec![7; 2 * HASH_CHUNK_BYTES + 1];
         assert_eq!(
             blake3_digest(&bytes).await,
             *blake3::hash(&bytes).as_bytes()

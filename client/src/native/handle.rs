@@ -65,12 +65,12 @@ struct HandleInner {
     /// the first one's grants.
     load_lock: tokio::sync::Mutex<()>,
     /// Whether a load was ever requested, in which case reopening the object loads it again.
-    wants_copy: AtomicBool,
-    copy: RwLock<Option<Arc<LoadedCopy>>>,
+    load_requested: AtomicBool,
+    gateway_copy: RwLock<Option<Arc<LoadedCopy>>>,
     /// Set when the gateway withdraws its copy. The first successful read by request after this
     /// time loads the object again.
     reload_at: RwLock<Option<Instant>>,
-    validation_failures: AtomicU64,
+    checksum_mismatches: AtomicU64,
 }
 
 /// How a handle's reads are currently served.
@@ -154,14 +154,14 @@ impl ObjectHandle {
     /// Returns the number of one-sided reads whose data did not match its checksums. Each of them
     /// was repeated as an ordinary request to the gateway.
     pub fn validation_failures(&self) -> u64 {
-        self.inner.validation_failures.load(Ordering::Relaxed)
+        self.inner.checksum_mismatches.load(Ordering::Relaxed)
     }
 
     /// Asks the gateway to load the object into its memory for one-sided reads. If that is
     /// impossible, fails with the code `OneSidedUnavailable` and the reason. The handle remains
     /// usable, and reads then send requests.
     pub async fn load(&self) -> Result<(), Error> {
-        self.inner.wants_copy.store(true, Ordering::Relaxed);
+        self.inner.load_requested.store(true, Ordering::Relaxed);
         let _guard = self.inner.load_lock.lock().await;
         if self.loaded_copy().is_some() {
             return Ok(());
@@ -181,7 +181,7 @@ impl ObjectHandle {
             &inner.options,
             unmap_signal,
         );
-        replace_locked(&inner.copy, Some(Arc::new(copy.await?)));
+        replace_locked(&inner.gateway_copy, Some(Arc::new(copy.await?)));
         // Once the gateway withdraws its copy, it no longer counts that memory as used, but our
         // mapping would keep it allocated. Spawn a task that unmaps the copy even if the handle is
         // idle.
@@ -189,7 +189,10 @@ impl ObjectHandle {
         tokio::spawn(async move {
             let _ = unmap_receiver.await;
             if let Some(inner) = inner.upgrade() {
-                let mut copy = inner.copy.write().unwrap_or_else(PoisonError::into_inner);
+                let mut copy = inner
+                    .gateway_copy
+                    .write()
+                    .unwrap_or_else(PoisonError::into_inner);
                 if copy.take_if(|copy| copy.is_withdrawn()).is_some() {
                     replace_locked(&inner.reload_at, Some(Instant::now() + RELOAD_DELAY));
                 }
@@ -229,7 +232,7 @@ impl ObjectHandle {
         let is_valid = self
             .loaded_copy()?
             .copy_mapped(offset.min(self.size()), &mut destination[..length])?;
-        self.record_validation(is_valid).then_some(length)
+        self.report_if_invalid(is_valid).then_some(length)
     }
 
     /// Like [`ObjectHandle::read_at`], into a buffer that the gateway can write directly. The
@@ -293,14 +296,14 @@ impl ObjectHandle {
     pub fn try_view(&self, range: Range<u64>) -> Option<Bytes> {
         let end = range.end.min(self.size());
         let (view, is_valid) = self.loaded_copy()?.view(range.start.min(end)..end)?;
-        self.record_validation(is_valid).then_some(view)
+        self.report_if_invalid(is_valid).then_some(view)
     }
 
     /// Closes the handle for all its clones, and waits until the gateway has released it. Later
     /// reads fail with the code `NoSuchHandle`.
     pub async fn close(&self) {
         let binding = replace_locked(&self.inner.binding, None);
-        replace_locked(&self.inner.copy, None);
+        replace_locked(&self.inner.gateway_copy, None);
         if let Some(Binding::Pinned(pin)) = binding.as_deref() {
             pin.close().await;
         }
@@ -311,14 +314,14 @@ impl ObjectHandle {
     }
 
     fn loaded_copy(&self) -> Option<Arc<LoadedCopy>> {
-        let copy = read_lock(&self.inner.copy).clone();
+        let copy = read_lock(&self.inner.gateway_copy).clone();
         copy.filter(|copy| !copy.is_withdrawn())
     }
 
-    fn record_validation(&self, is_valid: bool) -> bool {
+    fn report_if_invalid(&self, is_valid: bool) -> bool {
         if !is_valid {
             self.inner
-                .validation_failures
+                .checksum_mismatches
                 .fetch_add(1, Ordering::Relaxed);
             tracing::warn!(
                 bucket = self.bucket(),
@@ -343,7 +346,7 @@ impl ObjectHandle {
         let is_valid = copy
             .read_remote(offset.min(self.size()), &mut destination[..length])
             .await?;
-        self.record_validation(is_valid).then_some(length)
+        self.report_if_invalid(is_valid).then_some(length)
     }
 
     /// Returns the options for a GET of this range of the opened version, or `None` if the range is

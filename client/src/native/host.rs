@@ -21,7 +21,7 @@
 use super::config::GetOptions;
 use super::error::{Failure, unexpected_response};
 use super::link::Link;
-use super::ranged_read::PinnedVersion;
+use super::ranged_read::SplitRead;
 use super::results::{Got, Served};
 use super::{Client, ClientInner};
 use std::ops::Range;
@@ -35,7 +35,7 @@ type GetFuture<'a> =
     Pin<Box<dyn Future<Output = (Option<Buffer>, Result<Got, Failure>)> + Send + 'a>>;
 
 /// Chunk size in bytes for reads into memory that the device could not register.
-const CHUNK_BYTES: usize = 512 << 10;
+const STAGED_READ_CHUNK_BYTES: usize = 512 << 10;
 /// The only transport that transfers caller-owned memory without a CPU copy.
 const ZERO_COPY_TRANSPORT: &str = "verbs";
 
@@ -124,7 +124,7 @@ impl Client {
     ) -> GetFuture<'a> {
         Box::pin(async move {
             let result = self
-                .copy_chunks(
+                .read_chunks_via_pool_buffer(
                     link,
                     bucket_and_key,
                     destination.get_mut(range).unwrap_or_default(),
@@ -135,29 +135,29 @@ impl Client {
         })
     }
 
-    async fn copy_chunks(
+    async fn read_chunks_via_pool_buffer(
         &self,
         link: &Arc<Link>,
         (bucket, key): (&str, &str),
         destination: &mut [u8],
         options: &GetOptions,
     ) -> Result<Got, Failure> {
-        let pinned_version =
-            PinnedVersion::pin_current(self, link, (bucket, key), options, destination.len())
+        let split_read =
+            SplitRead::start_with_head(self, link, (bucket, key), options, destination.len())
                 .await?;
-        for chunk in
-            pinned_version.chunks(CHUNK_BYTES.min(self.inner.domain.pool().capacity_bytes()))
+        for chunk in split_read
+            .chunks(STAGED_READ_CHUNK_BYTES.min(self.inner.domain.pool().capacity_bytes()))
         {
             let buffer = self.buffer(chunk.len()).await?;
-            let options = pinned_version.chunk_options(&chunk);
+            let options = split_read.chunk_options(&chunk);
             let (buffer, result) = self
                 .get_over_rdma(link, bucket, key, buffer, &options)
                 .await;
-            pinned_version.check_chunk(&chunk, result)?;
+            split_read.check_chunk(&chunk, result)?;
             let chunk_destination = destination.get_mut(chunk).ok_or_else(unexpected_response)?;
             chunk_destination.copy_from_slice(&buffer.ok_or_else(unexpected_response)?);
         }
-        let result = pinned_version.into_result();
+        let result = split_read.into_result();
         self.inner.record_copy(result.bytes);
         Ok(result)
     }

@@ -9,9 +9,9 @@ mod error;
 pub(super) mod headers;
 mod xml;
 
-use self::error::{rejection_from_code, to_failure};
+use self::error::{classify_http_error, rejection_from_code};
 use self::headers::{
-    CHECKSUM_KINDS, CHECKSUM_MODE_HEADER, HeaderList, checksum_header, checksum_name,
+    CHECKSUM_KINDS, CHECKSUM_MODE_HEADER, HeaderList, checksum_header_name, checksum_name,
     checksum_type_name, checksums_from_headers, encode_base64, etag_from_headers,
     invalid_name_error, parse_checksum, parse_etag, parse_iso_date_ms, parse_object_info,
     precondition_header, read_request_headers, validate_stored_headers,
@@ -21,7 +21,7 @@ use super::config::{
 };
 use super::digest::{ChecksumVerifier, sha256_digest};
 use super::error::{Error, Failure, buffer_too_small, unexpected_response};
-use super::put::StoredVersion;
+use super::put::StoredWithVersionId;
 use super::results::{Bucket, Completed, Deleted, Got, Head, Served, Stored};
 use crate::signed::{
     SignedHttpClient, SignedHttpConfig, UnsignedRequest, bucket_path, object_path,
@@ -39,11 +39,11 @@ use tenfour_types::native::{
 use tenfour_types::{ChecksumKind, Headers};
 
 /// Maximum number of keys that one listing request asks for.
-const PAGE_KEYS_MAX: u64 = 1000;
+const LIST_PAGE_KEYS_MAX: u64 = 1000;
 
 /// An S3 client for one HTTP endpoint.
 pub(crate) struct HttpClient {
-    service: SignedHttpClient,
+    signed_http: SignedHttpClient,
     has_responded: AtomicBool,
 }
 
@@ -111,7 +111,7 @@ impl HttpClient {
         );
         let signed_client = signed_client.map_err(|error| Error::Config(error.to_string()))?;
         Ok(Self {
-            service: signed_client,
+            signed_http: signed_client,
             has_responded: AtomicBool::new(false),
         })
     }
@@ -128,7 +128,7 @@ impl HttpClient {
         request: UnsignedRequest<'_>,
         is_mutation: bool,
     ) -> Result<Response<Incoming>, Failure> {
-        let response = self.service.send(request).await;
+        let response = self.signed_http.send(request).await;
         if matches!(response, Ok(_) | Err(ClientError::Status { .. })) {
             self.has_responded.store(true, Ordering::Relaxed);
         }
@@ -138,7 +138,7 @@ impl HttpClient {
         {
             tracing::warn!(%error, "cannot connect to the HTTP endpoint, which has never responded; check its address");
         }
-        response.map_err(|error| to_failure(error, is_mutation))
+        response.map_err(|error| classify_http_error(error, is_mutation))
     }
 
     pub(super) async fn get(
@@ -174,7 +174,7 @@ impl HttpClient {
         let mut body = response.into_body();
         while let Some(frame) = next_frame(&mut body)
             .await
-            .map_err(|error| to_failure(error, false))?
+            .map_err(|error| classify_http_error(error, false))?
         {
             let Ok(data) = frame.into_data() else {
                 continue;
@@ -242,16 +242,16 @@ impl HttpClient {
 
     pub(super) async fn put(
         &self,
-        put_target: PutDestination<'_>,
+        put_destination: PutDestination<'_>,
         bucket: &str,
         key: &str,
         body: &Frozen,
         options: &PutOptions,
-    ) -> Result<StoredVersion, Failure> {
+    ) -> Result<StoredWithVersionId, Failure> {
         let mut request = http_object_request(Method::PUT, bucket, key)?;
         if let Some(checksum) = &options.checksum {
             request.headers.push((
-                checksum_header(checksum.kind),
+                checksum_header_name(checksum.kind),
                 encode_base64(&checksum.value),
             ));
         } else if let Some(kind) = options.keep {
@@ -265,7 +265,7 @@ impl HttpClient {
                 .md5
                 .map(|md5| ("content-md5".to_owned(), encode_base64(&md5))),
         );
-        match put_target {
+        match put_destination {
             PutDestination::Object => {
                 request
                     .headers
@@ -356,7 +356,7 @@ impl HttpClient {
         ];
         request
             .query
-            .push(("max-keys", options.most.min(PAGE_KEYS_MAX).to_string()));
+            .push(("max-keys", options.most.min(LIST_PAGE_KEYS_MAX).to_string()));
         request.query.push(("prefix", options.prefix.clone()));
         if !options.delimiter.is_empty() {
             request.query.push(("delimiter", options.delimiter.clone()));
@@ -393,9 +393,10 @@ impl HttpClient {
                 ("list-type", "2".to_owned()),
                 ("encoding-type", "url".to_owned()),
             ];
-            request
-                .query
-                .push(("max-keys", remaining_keys.min(PAGE_KEYS_MAX).to_string()));
+            request.query.push((
+                "max-keys",
+                remaining_keys.min(LIST_PAGE_KEYS_MAX).to_string(),
+            ));
             request.query.push(("prefix", options.prefix.clone()));
             if !options.delimiter.is_empty() {
                 request.query.push(("delimiter", options.delimiter.clone()));
@@ -426,7 +427,7 @@ impl HttpClient {
                 });
             }
             entries.extend(page.prefixes.into_iter().map(Entry::CommonPrefix));
-            entries.sort_by(|a, b| sort_key(a).cmp(sort_key(b)));
+            entries.sort_by(|a, b| key_or_prefix(a).cmp(key_or_prefix(b)));
             remaining_keys = remaining_keys.saturating_sub(entries.len() as u64);
             on_page(entries);
             match page.next_token {
@@ -475,7 +476,7 @@ impl HttpClient {
             .collect();
         if let Some(checksum) = &options.checksum {
             headers.push((
-                checksum_header(checksum.kind),
+                checksum_header_name(checksum.kind),
                 encode_base64(&checksum.value),
             ));
         }
@@ -544,7 +545,7 @@ fn http_transport_info() -> Served {
     }
 }
 
-fn sort_key(entry: &Entry) -> &str {
+fn key_or_prefix(entry: &Entry) -> &str {
     match entry {
         Entry::Object { key, .. } | Entry::CommonPrefix(key) => key,
     }
@@ -554,7 +555,7 @@ fn sort_key(entry: &Entry) -> &str {
 async fn response_text(response: Response<Incoming>, is_mutation: bool) -> Result<String, Failure> {
     let bytes = read_body(response.into_body())
         .await
-        .map_err(|error| to_failure(error, is_mutation))?;
+        .map_err(|error| classify_http_error(error, is_mutation))?;
     String::from_utf8(bytes).map_err(|_| unexpected_response())
 }
 

@@ -29,10 +29,11 @@ use tenfour_rdma::{
 };
 use tenfour_types::direct::Chunk;
 use tenfour_types::native::batch::ItemResult;
-use tenfour_types::native::login::{Secrets, SigningKey, format_access_key, format_date};
+use tenfour_types::native::login::{LoginSecrets, SigningKey, format_access_key, format_date};
 use tenfour_types::native::{
-    CustomerKey, Entry, Greeting, HEADER_BYTES, Login, LoginResponse, Opener, Refusal, Response,
-    Sealer, Slot, ToClient, ToGateway, VersionEntry, Welcome, response, slot_body_offset,
+    CustomerKey, Entry, FrameSigner, FrameVerifier, Greeting, HEADER_BYTES, Login, LoginResponse,
+    Refusal, RequestSlot, Response, ToClient, ToGateway, VersionEntry, Welcome, response,
+    slot_body_offset,
 };
 use tenfour_types::{Scaled, Wire as _};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
@@ -97,13 +98,13 @@ impl RequestGrants {
 /// Marks a gateway's in-memory copy of an open object as withdrawn when dropped. The guard is
 /// dropped when the gateway withdraws the copy, the object handle is closed, or the connection
 /// ends.
-pub(super) struct CopyGuard {
+pub(super) struct LoadedCopyGuard {
     pub(super) is_withdrawn: Arc<AtomicBool>,
     /// Dropping this sender wakes the task that unmaps the copy.
     pub(super) _unmap_signal: oneshot::Sender<()>,
 }
 
-impl Drop for CopyGuard {
+impl Drop for LoadedCopyGuard {
     fn drop(&mut self) {
         self.is_withdrawn.store(true, Ordering::Release);
     }
@@ -138,13 +139,13 @@ pub(super) struct LinkCore {
     pub(super) transport_name: String,
     /// The connections to storage nodes for direct reads. `None` if the gateway does not offer
     /// direct reads, or this connection is encrypted.
-    pub(super) nodes: Option<Arc<NodeLinks>>,
+    pub(super) node_links: Option<Arc<NodeLinks>>,
 }
 
 #[derive(Default)]
 pub(super) struct LinkState {
-    pub(super) pending: HashMap<u32, PendingRequest>,
-    pub(super) slots: Vec<Slot>,
+    pub(super) pending_by_id: HashMap<u32, PendingRequest>,
+    pub(super) free_slots: Vec<RequestSlot>,
     pub(super) is_dead: bool,
     /// The gateway is shutting down: it completes requests in flight, but accepts no new ones.
     pub(super) is_stopping: bool,
@@ -153,7 +154,7 @@ pub(super) struct LinkState {
     pub(super) unavailable_since: Option<Instant>,
     /// The gateway's in-memory copies of open objects that this client may read one-sided, by
     /// object handle id.
-    pub(super) loaded_copies: HashMap<u64, CopyGuard>,
+    pub(super) loaded_copies: HashMap<u64, LoadedCopyGuard>,
     last_request_id: u32,
 }
 
@@ -169,7 +170,7 @@ pub(crate) struct Link {
     pub(super) digest_kind: DigestKind,
     /// Whether the gateway supports batches. Set by the first probe.
     pub(super) supports_batches: tokio::sync::OnceCell<bool>,
-    sealer: tokio::sync::Mutex<Sealer>,
+    sealer: tokio::sync::Mutex<FrameSigner>,
     request_permits: Arc<Semaphore>,
     /// The SSE-C key that is sent with object requests. Never set on an unencrypted connection.
     customer_key: Option<CustomerKey>,
@@ -182,7 +183,7 @@ impl Drop for Link {
         let pending_requests = {
             let mut state = self.core.state();
             state.is_dead = true;
-            std::mem::take(&mut state.pending)
+            std::mem::take(&mut state.pending_by_id)
         };
         // Drop the grants only after closing the connection, so that the gateway never accesses
         // memory whose grant is revoked.
@@ -236,12 +237,12 @@ impl Link {
         let signing_key = SigningKey::derive(&config.secret_key, &date, &config.region);
         let access_key = format_access_key(&config.access_key, config.session_token.as_deref());
         let credential_scope = (access_key.as_str(), date.as_str(), config.region.as_str());
-        let binding = encryption::transport_binding(&connection, &peer_greeting)?;
-        let secrets = Secrets::new(
+        let login_binding = encryption::transport_binding(&connection, &peer_greeting)?;
+        let secrets = LoginSecrets::new(
             signing_key,
             &client_greeting,
             &peer_greeting,
-            binding,
+            login_binding,
             credential_scope,
         );
         let login = Login {
@@ -269,7 +270,7 @@ impl Link {
             Err(_) => return Err(Error::Untrusted("its login response is malformed")),
         }
         let keys = secrets.session_keys();
-        let mut opener = Opener::new(keys.to_client);
+        let mut opener = FrameVerifier::new(keys.to_client);
         let mut message = open_frame(&mut opener, &receive_message(&connection).await?)?;
         let mut nodes = None;
         if let ToClient::DirectReads(offer) = message {
@@ -289,7 +290,7 @@ impl Link {
         };
         Ok(Self::start(
             connection,
-            (Sealer::new(keys.to_gateway), opener),
+            (FrameSigner::new(keys.to_gateway), opener),
             welcome,
             customer_key,
             digest_kind,
@@ -299,21 +300,21 @@ impl Link {
 
     fn start(
         connection: Connection,
-        (sealer, opener): (Sealer, Opener),
+        (sealer, opener): (FrameSigner, FrameVerifier),
         welcome: Welcome,
         customer_key: Option<CustomerKey>,
         digest_kind: DigestKind,
         nodes: Option<Arc<NodeLinks>>,
     ) -> Arc<Self> {
         let state = LinkState {
-            slots: welcome.slots,
+            free_slots: welcome.slots,
             ..LinkState::default()
         };
         let core = Arc::new(LinkCore {
             connection,
             state: Mutex::new(state),
             transport_name: welcome.transport,
-            nodes,
+            node_links: nodes,
         });
         let receive_task = tokio::spawn(receive::run(core.clone(), opener));
         let request_permits = Arc::new(Semaphore::new(welcome.requests_max as usize));
@@ -358,11 +359,11 @@ impl Link {
         };
         let request_id = loop {
             state.last_request_id = state.last_request_id.wrapping_add(1);
-            if !state.pending.contains_key(&state.last_request_id) {
+            if !state.pending_by_id.contains_key(&state.last_request_id) {
                 break state.last_request_id;
             }
         };
-        state.pending.insert(
+        state.pending_by_id.insert(
             request_id,
             PendingRequest {
                 events: event_tx,
@@ -382,7 +383,7 @@ impl Link {
     /// Takes a free slot, if any. A slot is a buffer that the gateway grants in advance for small
     /// PUTs.
     pub(super) fn take_slot(&self) -> Option<SlotGuard<'_>> {
-        let slot = self.core.state().slots.pop()?;
+        let slot = self.core.state().free_slots.pop()?;
         Some(SlotGuard {
             core: &self.core,
             slot,
@@ -470,14 +471,14 @@ impl Link {
 /// only in its reply to a request that was written to it.
 pub(super) struct SlotGuard<'a> {
     core: &'a LinkCore,
-    slot: Slot,
+    slot: RequestSlot,
     is_written: bool,
 }
 
 impl Drop for SlotGuard<'_> {
     fn drop(&mut self) {
         if !self.is_written {
-            self.core.state().slots.push(self.slot);
+            self.core.state().free_slots.push(self.slot);
         }
     }
 }
@@ -491,7 +492,7 @@ async fn receive_message(connection: &Connection) -> Result<Bytes, Error> {
 }
 
 /// Authenticates and decodes a frame that contains exactly one message.
-pub(super) fn open_frame(opener: &mut Opener, frame: &[u8]) -> Result<ToClient, Error> {
+pub(super) fn open_frame(opener: &mut FrameVerifier, frame: &[u8]) -> Result<ToClient, Error> {
     match opener.open(frame) {
         Ok((message, [])) => {
             response::decode(message).map_err(|_| Error::Untrusted("it sent a malformed message"))
@@ -502,7 +503,7 @@ pub(super) fn open_frame(opener: &mut Opener, frame: &[u8]) -> Result<ToClient, 
     }
 }
 
-fn seal_frame(sealer: &Sealer, message: &[u8]) -> Result<Bytes, OperationError> {
+fn seal_frame(sealer: &FrameSigner, message: &[u8]) -> Result<Bytes, OperationError> {
     let header = sealer
         .header(message)
         .map_err(|_| OperationError::MessageTooLong)?;

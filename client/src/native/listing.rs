@@ -14,7 +14,7 @@ impl Client {
     /// Lists keys, and returns them all in memory. For large listings, limit the result with
     /// `options.most`, or use [`Client::list_each`].
     pub async fn list(&self, bucket: &str, options: &ListOptions) -> Result<Listed, Error> {
-        let mut attempts = RetryState::new(self, RetrySafety::ReadOnly);
+        let mut retry_state = RetryState::new(self, RetrySafety::ReadOnly);
         let attempt_once = |route| async move {
             let mut entries = Vec::new();
             let on_entries = &mut |batch: Vec<Entry>| entries.extend(batch);
@@ -31,7 +31,7 @@ impl Client {
                 served: transport_info,
             })
         };
-        self.with_retries(&mut attempts, attempt_once).await
+        self.with_retries(&mut retry_state, attempt_once).await
     }
 
     /// Lists keys, passing the entries to `on_entries` in batches as they arrive. A slow callback
@@ -43,7 +43,7 @@ impl Client {
         options: &ListOptions,
         on_entries: &mut (dyn FnMut(Vec<Entry>) + Send),
     ) -> Result<Option<String>, Error> {
-        let mut attempts = RetryState::new(self, RetrySafety::ReadOnly);
+        let mut retry_state = RetryState::new(self, RetrySafety::ReadOnly);
         let mut has_delivered = false;
         loop {
             let on_entries = &mut |entries| {
@@ -61,7 +61,7 @@ impl Client {
             match result {
                 Ok((next_token, _)) => return Ok(next_token),
                 Err(failure) if has_delivered => return Err(failure.error),
-                Err(failure) => attempts.wait_for_retry(failure).await?,
+                Err(failure) => retry_state.wait_for_retry(failure).await?,
             }
         }
     }
@@ -81,13 +81,14 @@ impl Client {
             }
             _ => None,
         };
-        self.stream_over_rdma(link, bucket, options, on_event).await
+        self.stream_listing_over_rdma(link, bucket, options, on_event)
+            .await
     }
 
     /// Streams a listing of objects or versions. `on_event` consumes an event's entries and returns
     /// their number, or returns `None` for an unexpected kind of event. Returns the continuation
     /// token and the transports used.
-    pub(super) async fn stream_over_rdma(
+    pub(super) async fn stream_listing_over_rdma(
         &self,
         link: &Arc<Link>,
         bucket: &str,
@@ -103,21 +104,21 @@ impl Client {
         };
         let mut call = link.register_call(RequestGrants::default()).await?;
         call.send(object_request(bucket, "", operation)).await?;
-        let (mut entry_count, mut consumed_messages) = (0, 0);
+        let (mut entry_count, mut unacknowledged_messages) = (0, 0);
         loop {
             match call.next_event(self.config().answer_deadline).await {
                 event @ (Event::Entries(_) | Event::Versions(_)) => {
                     entry_count += on_event(event).ok_or_else(unexpected_response)? as u64;
-                    consumed_messages += 1;
-                    if consumed_messages == LIST_WINDOW_MAX / 2 {
+                    unacknowledged_messages += 1;
+                    if unacknowledged_messages == LIST_WINDOW_MAX / 2 {
                         let credit_message = ToGateway::MoreEntries {
                             id: call.id,
-                            messages: consumed_messages,
+                            messages: unacknowledged_messages,
                         };
                         call.send_followup(&credit_message)
                             .await
                             .map_err(|_| Failure::connection_broken(false))?;
-                        consumed_messages = 0;
+                        unacknowledged_messages = 0;
                     }
                 }
                 Event::Reply(reply) => {

@@ -160,9 +160,9 @@ impl Client {
         let client = Self {
             inner: Arc::new(inner),
         };
-        let mut attempts = RetryState::new(&client, RetrySafety::ReadOnly);
+        let mut retry_state = RetryState::new(&client, RetrySafety::ReadOnly);
         while let Err(failure) = client.route_with_timeout(Duration::MAX).await {
-            attempts.wait_for_retry(failure).await?;
+            retry_state.wait_for_retry(failure).await?;
         }
         Ok(client)
     }
@@ -180,12 +180,12 @@ impl Client {
 
     /// Returns the current transport: `shm`, `tcp`, `verbs` or `http`.
     pub async fn transport(&self) -> Result<String, Error> {
-        let mut attempts = RetryState::new(self, RetrySafety::ReadOnly);
+        let mut retry_state = RetryState::new(self, RetrySafety::ReadOnly);
         loop {
             match self.route().await {
                 Ok(Route::Rdma(link)) => return Ok(link.transport_name().to_owned()),
                 Ok(Route::Http(_)) => return Ok("http".to_owned()),
-                Err(failure) => attempts.wait_for_retry(failure).await?,
+                Err(failure) => retry_state.wait_for_retry(failure).await?,
             }
         }
     }

@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout_at};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long reads wait for a connection attempt before they let the gateway relay the node's
 /// chunks. They do not wait at all if the previous attempt failed.
-const CONNECT_WAIT: Duration = Duration::from_secs(1);
+const READ_WAIT_FOR_CONNECT: Duration = Duration::from_secs(1);
 /// Initial and maximum delay before another attempt to connect to a node.
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(64));
 
@@ -33,7 +33,7 @@ pub(super) struct NodeLink {
 /// All of one session's connections to nodes.
 pub(super) struct NodeLinks {
     domain: Domain,
-    offer: Offer,
+    direct_read_offer: Offer,
     state: Mutex<State>,
 }
 
@@ -43,7 +43,7 @@ struct State {
     /// Until this time, reads do not ask the gateway for a direct read, so that a client that
     /// cannot reach the nodes is not delayed. Set when a node fails while no other node is
     /// connected.
-    suspended_until: Option<Instant>,
+    direct_reads_suspended_until: Option<Instant>,
 }
 
 #[derive(Default)]
@@ -52,7 +52,7 @@ struct NodeState {
     link: Option<NodeLink>,
     /// The start time of the last connection attempt, and a channel that closes when the attempt
     /// ends.
-    attempt: Option<(Instant, watch::Receiver<()>)>,
+    connect_attempt: Option<(Instant, watch::Receiver<()>)>,
     /// After a failure: the current backoff, and when it ends.
     backoff: Option<(Duration, Instant)>,
 }
@@ -65,7 +65,7 @@ impl NodeState {
     }
 
     fn running_attempt(&self) -> Option<&(Instant, watch::Receiver<()>)> {
-        self.attempt
+        self.connect_attempt
             .as_ref()
             .filter(|(_, done_receiver)| done_receiver.has_changed().is_ok())
     }
@@ -75,7 +75,7 @@ impl NodeLinks {
     pub(super) fn new(domain: Domain, offer: Offer) -> Arc<Self> {
         Arc::new(Self {
             domain,
-            offer,
+            direct_read_offer: offer,
             state: Mutex::default(),
         })
     }
@@ -85,11 +85,11 @@ impl NodeLinks {
     }
 
     /// Returns whether a read into a buffer of this size should ask the gateway for a direct read.
-    pub(super) fn should_request(&self, buffer_bytes: usize) -> bool {
-        buffer_bytes as u64 >= self.offer.min_bytes
+    pub(super) fn should_request_direct_read(&self, buffer_bytes: usize) -> bool {
+        buffer_bytes as u64 >= self.direct_read_offer.min_bytes
             && self
                 .state()
-                .suspended_until
+                .direct_reads_suspended_until
                 .is_none_or(|resume_at| resume_at <= Instant::now())
     }
 
@@ -104,14 +104,18 @@ impl NodeLinks {
     }
 
     /// Starts connecting to each given node that is not connected and not in backoff, and waits up
-    /// to `CONNECT_WAIT` for those attempts.
+    /// to `READ_WAIT_FOR_CONNECT` for those attempts.
     pub(super) async fn connect(self: &Arc<Self>, node_ids: Vec<NodeId>) {
         let attempts: Vec<_> = node_ids
             .into_iter()
             .filter_map(|node_id| self.start_connecting(node_id))
             .collect();
         for (started_at, mut done_receiver) in attempts {
-            let _ = timeout_at(started_at + CONNECT_WAIT.scaled(), done_receiver.changed()).await;
+            let _ = timeout_at(
+                started_at + READ_WAIT_FOR_CONNECT.scaled(),
+                done_receiver.changed(),
+            )
+            .await;
         }
     }
 
@@ -130,7 +134,7 @@ impl NodeLinks {
         }
         if node.running_attempt().is_none() {
             let (done_sender, done_receiver) = watch::channel(());
-            node.attempt = Some((now, done_receiver));
+            node.connect_attempt = Some((now, done_receiver));
             let (links, endpoints) = (self.clone(), node.endpoints.clone());
             tokio::spawn(async move {
                 match links.connect_to_node(node_id, &endpoints).await {
@@ -140,11 +144,13 @@ impl NodeLinks {
                 drop(done_sender);
             });
         }
-        node.attempt.clone().filter(|_| node.backoff.is_none())
+        node.connect_attempt
+            .clone()
+            .filter(|_| node.backoff.is_none())
     }
 
     async fn connect_to_node(&self, node_id: NodeId, endpoints: &[String]) -> Option<NodeLink> {
-        let ticket = self.offer.ticket;
+        let ticket = self.direct_read_offer.ticket;
         // The session id is random, so clients are spread evenly over a node's equivalent
         // endpoints.
         let start_index = usize::from(ticket.session as u16) + node_id.0 as usize;
@@ -177,7 +183,7 @@ impl NodeLinks {
         let mut state = self.state();
         if let Some(node) = state.nodes.get_mut(&node_id) {
             (node.link, node.backoff) = (Some(link), None);
-            state.suspended_until = None;
+            state.direct_reads_suspended_until = None;
         }
     }
 
@@ -193,7 +199,7 @@ impl NodeLinks {
         let retry_at = Instant::now() + delay.scaled();
         (node.link, node.backoff) = (None, Some((delay, retry_at)));
         if state.nodes.values().all(|node| node.live_link().is_none()) {
-            state.suspended_until = Some(retry_at);
+            state.direct_reads_suspended_until = Some(retry_at);
         }
     }
 

@@ -91,34 +91,40 @@ impl Client {
                 .await;
         }
         let full_range = 0..destination.len();
-        self.get_range(link, (bucket, key), (destination, full_range), options)
+        self.get_into_buffer_range(link, (bucket, key), (destination, full_range), options)
             .await
     }
 
-    /// Sends one GET, whose data the gateway writes to `range` of the buffer.
-    pub(super) async fn get_range(
+    /// Sends one GET, whose data the gateway writes to `buffer_range` of the buffer.
+    pub(super) async fn get_into_buffer_range(
         &self,
         link: &Arc<Link>,
         (bucket, key): (&str, &str),
-        (destination, range): (Buffer, std::ops::Range<usize>),
+        (destination, buffer_range): (Buffer, std::ops::Range<usize>),
         options: &GetOptions,
     ) -> (Option<Buffer>, Result<Got, Failure>) {
-        let bytes = range.len();
-        let grant = match link
-            .core
-            .connection
-            .grant_write(destination, range.clone(), GRANT_TTL)
-        {
-            Ok(grant) => grant,
-            Err(rejection)
-                if rejection.error == GrantError::NoResources && rejection.buffer.is_host() =>
+        let bytes = buffer_range.len();
+        let grant =
+            match link
+                .core
+                .connection
+                .grant_write(destination, buffer_range.clone(), GRANT_TTL)
             {
-                return self
-                    .get_by_copy(link, (bucket, key), (rejection.buffer, range), options)
-                    .await;
-            }
-            Err(rejection) => return (Some(rejection.buffer), Err(rejection.error.into())),
-        };
+                Ok(grant) => grant,
+                Err(rejection)
+                    if rejection.error == GrantError::NoResources && rejection.buffer.is_host() =>
+                {
+                    return self
+                        .get_by_copy(
+                            link,
+                            (bucket, key),
+                            (rejection.buffer, buffer_range),
+                            options,
+                        )
+                        .await;
+                }
+                Err(rejection) => return (Some(rejection.buffer), Err(rejection.error.into())),
+            };
         let (read, destination) = (options.into(), (bytes > 0).then(|| grant.remote()));
         let operation = match link.digest_kind {
             DigestKind::Blake3 => Operation::Get { read, destination },
@@ -126,11 +132,16 @@ impl Client {
         };
         let request = object_request(bucket, key, operation);
         let response_timeout = self.response_timeout(bytes);
-        let (buffer, result) =
-            direct::read(link, request, (grant, range.clone()), response_timeout).await;
+        let (buffer, result) = direct::read(
+            link,
+            request,
+            (grant, buffer_range.clone()),
+            response_timeout,
+        )
+        .await;
         let result = match result {
             Ok(response) => {
-                let data = buffer.as_ref().and_then(|buffer| buffer.get(range));
+                let data = buffer.as_ref().and_then(|buffer| buffer.get(buffer_range));
                 verify_direct_or_gateway_read(link, response, data.unwrap_or_default()).await
             }
             Err(failure) => Err(failure),

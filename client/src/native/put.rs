@@ -12,8 +12,8 @@ use std::sync::Arc;
 use tenfour_rdma::{Frozen, GrantError, LeaseError};
 use tenfour_types::limits::PUT_BYTES_MAX;
 use tenfour_types::native::{
-    Content, Operation, PULL_RANGES_MAX, Precondition, Request, Response, SLOT_BYTES, TransferMode,
-    slot_body_offset,
+    Content, Operation, PULL_RANGES_MAX, Precondition, REQUEST_SLOT_BYTES, Request, Response,
+    TransferMode, slot_body_offset,
 };
 use tenfour_types::{Scaled as _, Wire as _};
 use tokio::time::timeout;
@@ -21,7 +21,7 @@ use tokio::time::timeout;
 /// The result of a PUT, and the new version's id. The id is set only if the bucket is versioned.
 /// Over the native protocol, the request must also have asked for it with
 /// `VersionSelector::ReportVersions`.
-pub(super) type StoredVersion = (Stored, Option<String>);
+pub(super) type StoredWithVersionId = (Stored, Option<String>);
 
 impl Client {
     /// Stores `body` as an object. On success, the object is durable and visible. Dropping the
@@ -33,22 +33,25 @@ impl Client {
         body: &Frozen,
         options: &PutOptions,
     ) -> Result<Stored, Error> {
-        Ok(self.put_resource(bucket, key, body, options).await?.0)
+        Ok(self
+            .put_with_version_selector(bucket, key, body, options)
+            .await?
+            .0)
     }
 
     /// Like `put_object`, but `bucket` may have a version selector appended.
-    pub(super) async fn put_resource(
+    pub(super) async fn put_with_version_selector(
         &self,
         bucket: &str,
         key: &str,
         body: &Frozen,
         options: &PutOptions,
-    ) -> Result<StoredVersion, Error> {
+    ) -> Result<StoredWithVersionId, Error> {
         let mut retry_state = self.new_put_retry_state(options);
         self.put(
             &mut retry_state,
             PutCall {
-                target: PutDestination::Object,
+                object_or_part: PutDestination::Object,
                 bucket,
                 key,
                 options,
@@ -80,10 +83,10 @@ impl Client {
         retry_state: &mut RetryState,
         put_call: PutCall<'_>,
         body: &Frozen,
-    ) -> Result<StoredVersion, Error> {
+    ) -> Result<StoredWithVersionId, Error> {
         put_call.check_size(body.len())?;
         let PutCall {
-            target,
+            object_or_part: target,
             bucket,
             key,
             options,
@@ -124,7 +127,7 @@ impl Client {
 /// The destination and options of a PUT.
 #[derive(Clone, Copy)]
 pub(super) struct PutCall<'a> {
-    pub(super) target: PutDestination<'a>,
+    pub(super) object_or_part: PutDestination<'a>,
     pub(super) bucket: &'a str,
     pub(super) key: &'a str,
     pub(super) options: &'a PutOptions,
@@ -156,7 +159,7 @@ impl PutCall<'_> {
     /// Builds the request for a body of this size and digest.
     pub(super) fn request(&self, body_len: usize, digest: [u8; 32], mode: TransferMode) -> Request {
         let (options, content) = (self.options, self.content(body_len, digest, mode));
-        let operation = match self.target {
+        let operation = match self.object_or_part {
             PutDestination::Object => Operation::Put {
                 headers: options.headers.clone(),
                 precondition: options.precondition.clone(),
@@ -182,7 +185,7 @@ struct PutAttempt<'a> {
 }
 
 impl PutAttempt<'_> {
-    async fn run(self) -> Result<StoredVersion, Failure> {
+    async fn run(self) -> Result<StoredWithVersionId, Failure> {
         let mode = self.put_call.options.mode;
         if mode != PutMode::Pull
             && let Some(stored_version) = self.try_inline().await?
@@ -202,8 +205,8 @@ impl PutAttempt<'_> {
     /// Sends the request and body to a slot (a receive buffer on the gateway) in a single RDMA
     /// WRITE. Returns `None` if the object is too large for a slot, or if no slot or staging buffer
     /// is free.
-    async fn try_inline(&self) -> Result<Option<StoredVersion>, Failure> {
-        if self.body.len() >= SLOT_BYTES {
+    async fn try_inline(&self) -> Result<Option<StoredWithVersionId>, Failure> {
+        if self.body.len() >= REQUEST_SLOT_BYTES {
             return Ok(None);
         }
         let mut call = self.link.register_call(RequestGrants::default()).await?;
@@ -211,7 +214,7 @@ impl PutAttempt<'_> {
             .build_message(self.request(TransferMode::Inline))
             .to_bytes();
         let slot_len = slot_body_offset(message.len()) + self.body.len();
-        if slot_len > SLOT_BYTES {
+        if slot_len > REQUEST_SLOT_BYTES {
             return Ok(None);
         }
         let Some(buffer) = self.client.inner.domain.pool().try_lease(slot_len) else {
@@ -227,7 +230,7 @@ impl PutAttempt<'_> {
         self.await_put_response(&mut call).await.map(Some)
     }
 
-    async fn pull(&self) -> Result<StoredVersion, Failure> {
+    async fn pull(&self) -> Result<StoredWithVersionId, Failure> {
         let mut grants = RequestGrants::default();
         let mut ranges = Vec::new();
         for start in (0..self.body.len()).step_by(GRANT_BYTES_MAX) {
@@ -254,7 +257,7 @@ impl PutAttempt<'_> {
         self.await_put_response(&mut call).await
     }
 
-    async fn push(&self) -> Result<StoredVersion, Failure> {
+    async fn push(&self) -> Result<StoredWithVersionId, Failure> {
         let mut call = self.link.register_call(RequestGrants::default()).await?;
         call.send(self.request(TransferMode::Push)).await?;
         let mut written_bytes = 0;
@@ -292,7 +295,7 @@ impl PutAttempt<'_> {
         }
     }
 
-    async fn await_put_response(&self, call: &mut Call) -> Result<StoredVersion, Failure> {
+    async fn await_put_response(&self, call: &mut Call) -> Result<StoredWithVersionId, Failure> {
         await_put_response(self.client, &self.link, call, self.body.len()).await
     }
 }
@@ -304,12 +307,12 @@ pub(super) async fn await_put_response(
     link: &Link,
     call: &mut Call,
     body_len: usize,
-) -> Result<StoredVersion, Failure> {
+) -> Result<StoredWithVersionId, Failure> {
     let reply = call.wait_for_reply(client.response_timeout(body_len)).await;
     parse_put_response(link, reply.map_err(|_| Failure::connection_broken(true))?)
 }
 
-fn parse_put_response(link: &Link, reply: Reply) -> Result<StoredVersion, Failure> {
+fn parse_put_response(link: &Link, reply: Reply) -> Result<StoredWithVersionId, Failure> {
     let transport_info = Served {
         carrier: link.transport_name().to_owned(),
         fabric: reply.node_transport,

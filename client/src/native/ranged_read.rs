@@ -12,15 +12,15 @@ use tenfour_types::native::{Conditions, Range, Tag};
 
 /// A read that is split into several GETs: the object's metadata from an initial HEAD, whose ETag
 /// every GET requires, and the byte range to read.
-pub(super) struct PinnedVersion {
+pub(super) struct SplitRead {
     head: Head,
     bytes: usize,
 }
 
-impl PinnedVersion {
+impl SplitRead {
     /// Sends a HEAD to learn the object's current ETag and the range to read. Fails if that range
     /// does not fit in `capacity` bytes.
-    pub(super) async fn pin_current(
+    pub(super) async fn start_with_head(
         client: &Client,
         link: &Arc<Link>,
         (bucket, key): (&str, &str),
@@ -120,7 +120,7 @@ impl Client {
         options: &GetOptions,
         max_len: usize,
     ) -> (Option<Buffer>, Result<Got, Failure>) {
-        let pinned_version = match PinnedVersion::pin_current(
+        let split_read = match SplitRead::start_with_head(
             self,
             link,
             bucket_and_key,
@@ -133,19 +133,19 @@ impl Client {
             Err(failure) => return (Some(destination), Err(failure)),
         };
         let mut buffer = Some(destination);
-        for chunk in pinned_version.chunks(max_len) {
+        for chunk in split_read.chunks(max_len) {
             let Some(destination) = buffer.take() else {
                 return (None, Err(unexpected_response()));
             };
-            let options = pinned_version.chunk_options(&chunk);
+            let options = split_read.chunk_options(&chunk);
             let (returned_buffer, result) = self
-                .get_range(link, bucket_and_key, (destination, chunk.clone()), &options)
+                .get_into_buffer_range(link, bucket_and_key, (destination, chunk.clone()), &options)
                 .await;
             buffer = returned_buffer;
-            if let Err(failure) = pinned_version.check_chunk(&chunk, result) {
+            if let Err(failure) = split_read.check_chunk(&chunk, result) {
                 return (buffer, Err(failure));
             }
         }
-        (buffer, Ok(pinned_version.into_result()))
+        (buffer, Ok(split_read.into_result()))
     }
 }

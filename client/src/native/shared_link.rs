@@ -14,7 +14,7 @@ use std::sync::{Arc, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 use tenfour_rdma::{Domain, Endpoint};
 use tenfour_types::Scaled as _;
-use tenfour_types::native::SESSION_MS_MAX;
+use tenfour_types::native::SESSION_LIFETIME_MS_MAX;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
@@ -28,7 +28,7 @@ const RECONNECT_INTERVAL: Duration = Duration::from_secs(5);
 const FALLBACK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Age at which a connection is replaced. This is one hour before the gateway ends the connection's
 /// session, so that calls in flight have time to finish.
-const LINK_MAX_AGE: Duration = Duration::from_millis(SESSION_MS_MAX - 3_600_000);
+const LINK_MAX_AGE: Duration = Duration::from_millis(SESSION_LIFETIME_MS_MAX - 3_600_000);
 
 /// The transport chosen for a call.
 pub(crate) enum Route<'a> {
@@ -128,7 +128,7 @@ impl SharedLink {
                 (self.replacement_time, self.has_connected) =
                     (Some(Instant::now() + LINK_MAX_AGE), true);
             }
-            Err(error) if is_fatal(error) => {}
+            Err(error) if is_fatal_connect_error(error) => {}
             Err(_) => self.last_connect_failure_time = Some(Instant::now()),
         }
     }
@@ -202,7 +202,7 @@ impl Client {
         open_connections
             .flat_map(|core| {
                 let mut lifelines = vec![core.connection.liveness_fd().as_raw_fd()];
-                lifelines.extend(core.nodes.iter().flat_map(|nodes| nodes.lifelines()));
+                lifelines.extend(core.node_links.iter().flat_map(|nodes| nodes.lifelines()));
                 lifelines
             })
             .collect()
@@ -278,7 +278,7 @@ impl Client {
         };
         match timeout(max_wait, connect_attempt.wait()).await {
             Ok(Ok(link)) => Ok(Route::Rdma(link)),
-            Ok(Err(error)) if is_fatal(&error) => Err(Failure::not_applied(error)),
+            Ok(Err(error)) if is_fatal_connect_error(&error) => Err(Failure::not_applied(error)),
             Ok(Err(_)) | Err(_) => Ok(fallback),
         }
     }
@@ -298,7 +298,7 @@ async fn connect_to_first_available(
             .map_err(|error| error.with_endpoint(&endpoint))
         {
             Ok(link) => return Ok((link, index)),
-            Err(error) if is_fatal(&error) => return Err(error),
+            Err(error) if is_fatal_connect_error(&error) => return Err(error),
             // Report a retryable error in preference to a permanent one, so that the call is
             // retried. An unreachable gateway may come back, but a missing local RDMA device will
             // not.
@@ -312,7 +312,7 @@ async fn connect_to_first_available(
 /// Returns whether a connect error must fail the call, without trying other endpoints or HTTP. This
 /// applies to rejected credentials, which every endpoint would reject, and to an untrusted peer,
 /// which must not be able to force a silent downgrade to HTTP.
-fn is_fatal(error: &Error) -> bool {
+fn is_fatal_connect_error(error: &Error) -> bool {
     matches!(error, Error::Refused(_) | Error::Untrusted(_)) && !error.is_retryable()
 }
 

@@ -58,7 +58,7 @@ impl Client {
     ) -> Result<Stored, Error> {
         let mut retry_state = RetryState::new(self, RetrySafety::Safe);
         let put_call = PutCall {
-            target: PutDestination::Part(upload_id, number),
+            object_or_part: PutDestination::Part(upload_id, number),
             bucket,
             key,
             options,
@@ -76,14 +76,14 @@ impl Client {
         options: &CompleteOptions,
     ) -> Result<Completed, Error> {
         Ok(self
-            .complete_resource(bucket, key, upload_id, parts, options)
+            .complete_upload_with_selector(bucket, key, upload_id, parts, options)
             .await?
             .0)
     }
 
     /// Like `complete_upload`, but `bucket` may have a `VersionSelector` appended. Also returns the
     /// new version's id, if the gateway reports one.
-    pub(super) async fn complete_resource(
+    pub(super) async fn complete_upload_with_selector(
         &self,
         bucket: &str,
         key: &str,
@@ -99,11 +99,11 @@ impl Client {
                         .await
                 }
                 Route::Rdma(link) => {
-                    let mut batches = parts.chunks(PARTS_PER_MESSAGE_MAX);
+                    let mut part_batches = parts.chunks(PARTS_PER_MESSAGE_MAX);
                     let operation = Operation::CompleteUpload {
                         upload: upload_id.to_owned(),
                         count: u32::try_from(parts.len()).unwrap_or(u32::MAX),
-                        parts: batches.next().unwrap_or_default().to_vec(),
+                        parts: part_batches.next().unwrap_or_default().to_vec(),
                         precondition: options.precondition.clone(),
                         checksum: options.checksum.clone(),
                         full_object: options.full_object,
@@ -111,7 +111,7 @@ impl Client {
                     };
                     let mut call = link.register_call(RequestGrants::default()).await?;
                     call.send(object_request(bucket, key, operation)).await?;
-                    for batch in batches {
+                    for batch in part_batches {
                         let message = ToGateway::MoreParts {
                             id: call.id,
                             parts: batch.to_vec(),

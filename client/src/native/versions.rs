@@ -17,7 +17,7 @@ use tenfour_types::native::{NamedPart, Precondition, Refusal, Retry, VersionSele
 /// Returns whether `error` means that the gateway is too old to support object versioning.
 /// `resource` is the request's bucket name with a `VersionSelector` appended. An old gateway treats
 /// the selector as part of the name, and rejects that name as invalid.
-pub(super) fn is_unsupported_by_gateway(resource: &str, error: &Error) -> bool {
+pub(super) fn is_selector_unsupported_error(resource: &str, error: &Error) -> bool {
     let (bucket, selector) = VersionSelector::split(resource);
     selector != VersionSelector::None
         && error.code() == Some("InvalidBucketName")
@@ -26,7 +26,7 @@ pub(super) fn is_unsupported_by_gateway(resource: &str, error: &Error) -> bool {
 
 /// Translates an old gateway's rejection of a version selector into `NotImplemented`.
 pub(super) fn translate_unsupported_error(resource: &str, error: Error) -> Error {
-    if !is_unsupported_by_gateway(resource, &error) {
+    if !is_selector_unsupported_error(resource, &error) {
         return error;
     }
     let message = "The gateway runs an older release that does not support object versioning. Upgrade it, or omit \
@@ -48,10 +48,14 @@ impl Client {
         body: &Frozen,
         options: &PutOptions,
     ) -> Result<(Stored, Option<String>), Error> {
-        let resource = VersionSelector::ReportVersions.append_to(bucket);
-        match self.put_resource(&resource, key, body, options).await {
-            Err(error) if is_unsupported_by_gateway(&resource, &error) => {
-                self.put_resource(bucket, key, body, options).await
+        let bucket_with_selector = VersionSelector::ReportVersions.append_to(bucket);
+        match self
+            .put_with_version_selector(&bucket_with_selector, key, body, options)
+            .await
+        {
+            Err(error) if is_selector_unsupported_error(&bucket_with_selector, &error) => {
+                self.put_with_version_selector(bucket, key, body, options)
+                    .await
             }
             result => result,
         }
@@ -67,13 +71,13 @@ impl Client {
         parts: &[NamedPart],
         options: &CompleteOptions,
     ) -> Result<(Completed, Option<String>), Error> {
-        let resource = VersionSelector::ReportVersions.append_to(bucket);
+        let bucket_with_selector = VersionSelector::ReportVersions.append_to(bucket);
         match self
-            .complete_resource(&resource, key, upload_id, parts, options)
+            .complete_upload_with_selector(&bucket_with_selector, key, upload_id, parts, options)
             .await
         {
-            Err(error) if is_unsupported_by_gateway(&resource, &error) => {
-                self.complete_resource(bucket, key, upload_id, parts, options)
+            Err(error) if is_selector_unsupported_error(&bucket_with_selector, &error) => {
+                self.complete_upload_with_selector(bucket, key, upload_id, parts, options)
                     .await
             }
             result => result,
@@ -124,20 +128,30 @@ impl Client {
         version: Option<&str>,
         precondition: &Precondition,
     ) -> Result<Deleted, Error> {
-        let resource = version
+        let bucket_with_selector = version
             .map_or(VersionSelector::ReportVersions, VersionSelector::Id)
             .append_to(bucket);
         // A later PUT can recreate the null version, so deleting that version is not safe to retry.
-        let is_permanent_delete = version.is_some_and(|version| version != "null");
+        let deletes_unique_version_id = version.is_some_and(|version| version != "null");
         match self
-            .delete_object_or_version(&resource, key, precondition, is_permanent_delete)
+            .delete_object_or_version(
+                &bucket_with_selector,
+                key,
+                precondition,
+                deletes_unique_version_id,
+            )
             .await
         {
-            Err(error) if version.is_none() && is_unsupported_by_gateway(&resource, &error) => {
+            Err(error)
+                if version.is_none()
+                    && is_selector_unsupported_error(&bucket_with_selector, &error) =>
+            {
                 self.delete_object_or_version(bucket, key, precondition, false)
                     .await
             }
-            result => result.map_err(|error| translate_unsupported_error(&resource, error)),
+            result => {
+                result.map_err(|error| translate_unsupported_error(&bucket_with_selector, error))
+            }
         }
     }
 
@@ -171,7 +185,7 @@ impl Client {
                         _ => None,
                     };
                     let next_token = self
-                        .stream_over_rdma(&link, resource, options, on_event)
+                        .stream_listing_over_rdma(&link, resource, options, on_event)
                         .await?
                         .0;
                     Ok(ListedVersions {
@@ -191,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rejection_by_old_gateway_is_not_mistaken_for_invalid_name() {
+    fn selector_rejected_by_old_gateway_is_reported_as_not_implemented() {
         let rejection_with_code = |code: &str| {
             let (code, message) = (code.to_owned(), String::new());
             Error::Refused(Refusal {

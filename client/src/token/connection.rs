@@ -2,14 +2,14 @@
 //! the gateway reads or writes the client memory that the request's token describes.
 
 use super::{
-    ResponseHeaders, TokenCallError, TokenClient, TokenRead, TokenStored, parse_bytes_transferred,
+    HeaderMapLookup, TokenCallError, TokenClient, TokenRead, TokenStored, parse_bytes_transferred,
     queue_pair_address, queue_pair_token, unquoted_header,
 };
 use crate::signed::object_path;
 use http::{HeaderMap, Method};
 use std::ops::Range;
 use tenfour_rdma::{Buffer, ForeignPair, Frozen, PeerAccess, RemoteAddress};
-use tenfour_types::rdma_token::control::{Connect, Connected};
+use tenfour_types::rdma_token::control::{Connect, ConnectResponse};
 use tenfour_types::rdma_token::headers::{CONNECT_PATH, DISCONNECT_PATH, REPLY, SESSION, TOKEN};
 use tenfour_types::rdma_token::{Psn, RcToken, SessionId};
 
@@ -32,17 +32,17 @@ impl TokenClient {
         let response_headers = self
             .send_control_request(CONNECT_PATH, &request.to_headers())
             .await?;
-        let gateway_side = Connected::from_headers(&ResponseHeaders(&response_headers))?;
+        let connect_response = ConnectResponse::from_headers(&HeaderMapLookup(&response_headers))?;
         queue_pair
             .connect(queue_pair_address(
-                &gateway_side.queue_pair,
-                gateway_side.psn,
+                &connect_response.queue_pair,
+                connect_response.psn,
             ))
             .await?;
         Ok(TokenConnection {
             client: self,
             queue_pair,
-            session: gateway_side.session,
+            session: connect_response.session,
         })
     }
 }
@@ -98,15 +98,14 @@ impl TokenConnection<'_> {
         headers: &[(&str, &str)],
     ) -> Result<TokenStored, TokenCallError> {
         let grant = self.queue_pair.expose_for_read(body.clone())?;
-        let requested_bytes = body.len() as u64;
+        let body_len = body.len() as u64;
         let mut request_headers: Vec<(&str, String)> = headers
             .iter()
             .map(|(name, value)| (*name, (*value).to_owned()))
             .collect();
         request_headers.push((
             TOKEN,
-            self.token(grant.remote_address(), requested_bytes)
-                .to_string(),
+            self.token(grant.remote_address(), body_len).to_string(),
         ));
         let response = self
             .client
@@ -115,10 +114,10 @@ impl TokenConnection<'_> {
         grant.revoke();
         let headers = check_rdma_reply_header(response?)?;
         let transferred_bytes = parse_bytes_transferred(&headers)?;
-        if transferred_bytes != requested_bytes {
+        if transferred_bytes != body_len {
             return Err(TokenCallError::Length {
                 moved: transferred_bytes,
-                wanted: requested_bytes,
+                wanted: body_len,
             });
         }
         Ok(TokenStored {
@@ -167,10 +166,10 @@ impl TokenConnection<'_> {
             .and_then(|headers| Ok((parse_bytes_transferred(&headers)?, headers)));
         match (result, buffer) {
             (Ok((transferred_bytes, headers)), Some(buffer)) if transferred_bytes <= capacity => {
-                let bytes = usize::try_from(transferred_bytes).unwrap_or(usize::MAX);
+                let read_len = usize::try_from(transferred_bytes).unwrap_or(usize::MAX);
                 Ok(TokenRead {
                     buffer,
-                    bytes,
+                    bytes: read_len,
                     headers,
                 })
             }

@@ -1,4 +1,4 @@
-//! The `hipobj-rc-v2` protocol, which negotiates each transfer. The client sends a `prepare`
+//! The `hipobj-rc-v2` protocol, which negotiates each transfer. The client sends a `prepare_and_connect`
 //! request, connects a queue pair, and sends a `ready` request. The data moves while `ready` is
 //! outstanding.
 //!
@@ -7,7 +7,7 @@
 //! exposed, with immediate data on the last WRITE.
 
 use super::{
-    ResponseHeaders, TokenCallError, TokenClient, TokenRead, TokenStored, parse_bytes_transferred,
+    HeaderMapLookup, TokenCallError, TokenClient, TokenRead, TokenStored, parse_bytes_transferred,
     queue_pair_address, queue_pair_token, unquoted_header,
 };
 use crate::signed::object_path;
@@ -16,7 +16,9 @@ use std::time::Duration;
 use tenfour_rdma::{Buffer, ForeignPair, Frozen, PeerAccess, RemoteAddress};
 use tenfour_types::Scaled;
 use tenfour_types::rdma_token::Psn;
-use tenfour_types::rdma_token::control::{Connected, Op, Prepare, Ready};
+use tenfour_types::rdma_token::control::{
+    ConnectResponse, PrepareRequest, ReadyRequest, TransferDirection,
+};
 use tenfour_types::rdma_token::headers::{ETAG, PREPARE_PATH, READY_PATH};
 use tokio::time::{sleep, timeout};
 
@@ -44,22 +46,22 @@ impl TokenClient {
             self.domain.create_queue_pair(PeerAccess::ReadWrite, None)?,
             rand::random(),
         );
-        let requested_bytes = body.len() as u64;
-        let gateway_side = self
-            .prepare(
+        let body_len = body.len() as u64;
+        let prepare_response = self
+            .prepare_and_connect(
                 &queue_pair,
-                (Op::Put, request_target, requested_bytes, 0),
+                (TransferDirection::Put, request_target, body_len, 0),
                 cookie,
             )
             .await?;
         let destination = RemoteAddress {
-            address: gateway_side.queue_pair.address,
-            key: gateway_side.queue_pair.key,
+            address: prepare_response.queue_pair.address,
+            key: prepare_response.queue_pair.key,
         };
-        let ready_request = Ready {
-            session: gateway_side.session,
+        let ready_request = ReadyRequest {
+            session: prepare_response.session,
             cookie,
-            queue_pair: Some(queue_pair.local_address().number),
+            queue_pair_number: Some(queue_pair.local_address().number),
             address: 0,
             key: 0,
         };
@@ -78,10 +80,10 @@ impl TokenClient {
         let headers = response?;
         write_result?;
         let transferred_bytes = parse_bytes_transferred(&headers)?;
-        if transferred_bytes != requested_bytes {
+        if transferred_bytes != body_len {
             return Err(TokenCallError::Length {
                 moved: transferred_bytes,
-                wanted: requested_bytes,
+                wanted: body_len,
             });
         }
         Ok(TokenStored {
@@ -112,7 +114,7 @@ impl TokenClient {
             Err(error) => return Err((None, error.into())),
         };
         let result = self
-            .receive(
+            .run_get_transfer(
                 &queue_pair,
                 grant.remote_address(),
                 (request_target, requested_bytes, offset),
@@ -123,10 +125,10 @@ impl TokenClient {
         let buffer = grant.revoke();
         match (result, buffer) {
             (Ok(headers), Some(buffer)) => {
-                let bytes = buffer.len();
+                let read_len = buffer.len();
                 Ok(TokenRead {
                     buffer,
-                    bytes,
+                    bytes: read_len,
                     headers,
                 })
             }
@@ -138,7 +140,7 @@ impl TokenClient {
         }
     }
 
-    async fn receive(
+    async fn run_get_transfer(
         &self,
         queue_pair: &ForeignPair,
         buffer_address: RemoteAddress,
@@ -146,18 +148,23 @@ impl TokenClient {
     ) -> Result<HeaderMap, TokenCallError> {
         let cookie = rand::random();
         queue_pair.post_receive()?;
-        let gateway_side = self
-            .prepare(
+        let prepare_response = self
+            .prepare_and_connect(
                 queue_pair,
-                (Op::Get, request_target, requested_bytes, offset),
+                (
+                    TransferDirection::Get,
+                    request_target,
+                    requested_bytes,
+                    offset,
+                ),
                 cookie,
             )
             .await?;
         let RemoteAddress { address, key } = buffer_address;
-        let ready_request = Ready {
-            session: gateway_side.session,
+        let ready_request = ReadyRequest {
+            session: prepare_response.session,
             cookie,
-            queue_pair: Some(queue_pair.local_address().number),
+            queue_pair_number: Some(queue_pair.local_address().number),
             address,
             key,
         };
@@ -181,20 +188,20 @@ impl TokenClient {
         Ok(headers)
     }
 
-    /// Sends the `prepare` request, which announces a transfer, and connects the local queue pair
+    /// Sends the `prepare_and_connect` request, which announces a transfer, and connects the local queue pair
     /// to the gateway's.
-    async fn prepare(
+    async fn prepare_and_connect(
         &self,
         queue_pair: &ForeignPair,
-        (op, target, transfer_bytes, offset): (Op, String, u64, u64),
+        (op, target, transfer_bytes, offset): (TransferDirection, String, u64, u64),
         cookie: u32,
-    ) -> Result<Connected, TokenCallError> {
+    ) -> Result<ConnectResponse, TokenCallError> {
         let local_address = queue_pair.local_address();
         let (token, psn) = (
             queue_pair_token(&local_address),
             Psn::new(local_address.psn),
         );
-        let prepare_request = Prepare {
+        let prepare_request = PrepareRequest {
             queue_pair: token,
             psn,
             cookie,
@@ -206,13 +213,13 @@ impl TokenClient {
         let response_headers = self
             .send_control_request(PREPARE_PATH, &prepare_request.to_headers())
             .await?;
-        let gateway_side = Connected::from_headers(&ResponseHeaders(&response_headers))?;
+        let prepare_response = ConnectResponse::from_headers(&HeaderMapLookup(&response_headers))?;
         queue_pair
             .connect(queue_pair_address(
-                &gateway_side.queue_pair,
-                gateway_side.psn,
+                &prepare_response.queue_pair,
+                prepare_response.psn,
             ))
             .await?;
-        Ok(gateway_side)
+        Ok(prepare_response)
     }
 }

@@ -250,9 +250,9 @@ impl TokenClient {
     }
 }
 
-struct ResponseHeaders<'a>(&'a HeaderMap);
+struct HeaderMapLookup<'a>(&'a HeaderMap);
 
-impl HeaderLookup for ResponseHeaders<'_> {
+impl HeaderLookup for HeaderMapLookup<'_> {
     fn header(&self, name: &str) -> Option<&str> {
         self.0.get(name).and_then(|value| value.to_str().ok())
     }
@@ -280,14 +280,14 @@ fn queue_pair_address(token: &QueuePairToken, psn: Psn) -> QueuePairAddress {
 /// Returns the number of bytes transferred, as reported by the gateway.
 fn parse_bytes_transferred(headers: &HeaderMap) -> Result<u64, TokenCallError> {
     let header_name = tenfour_types::rdma_token::headers::BYTES_TRANSFERRED;
-    let byte_count = ResponseHeaders(headers)
+    let byte_count = HeaderMapLookup(headers)
         .header(header_name)
         .and_then(|text| text.parse().ok());
     byte_count.ok_or_else(|| TokenCallError::Malformed(format!("missing header {header_name}")))
 }
 
 fn unquoted_header(headers: &HeaderMap, name: &str) -> Result<String, TokenCallError> {
-    let value = ResponseHeaders(headers)
+    let value = HeaderMapLookup(headers)
         .header(name)
         .map(|value| value.trim_matches('"').to_owned());
     value.ok_or_else(|| TokenCallError::Malformed(format!("missing header {name}")))

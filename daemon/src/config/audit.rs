@@ -52,7 +52,7 @@ impl AuditSection {
 
     /// Builds the audit configuration. Fails unless exactly one destination is set.
     pub fn config(&self) -> Result<AuditConfig> {
-        let target = match (&self.file, &self.syslog, &self.webhook) {
+        let destination = match (&self.file, &self.syslog, &self.webhook) {
             (Some(path), None, None) => {
                 let (path, rotate_bytes) = (path.clone(), self.rotate_size.0);
                 AuditTarget::File(FileTarget {
@@ -89,14 +89,14 @@ impl AuditSection {
             bail!("audit: `token_file` requires `webhook`");
         }
         Ok(AuditConfig {
-            target,
+            target: destination,
             on_failure: self.parse_on_failure()?,
         })
     }
 
     fn parse_on_failure(&self) -> Result<OnFailure> {
         match self.on_failure.as_str() {
-            "drop" => Ok(OnFailure::Drop),
+            "drop" => Ok(OnFailure::DropLines),
             "refuse" => Ok(OnFailure::Reject),
             other => bail!("audit: `on_failure` must be drop or refuse, not {other:?}"),
         }
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn audit_log_needs_exactly_one_target() {
+    fn audit_log_needs_exactly_one_destination() {
         let file_config =
             parse_config("file = \"/var/log/audit.log\"\nkeep = 3\non_failure = \"refuse\"")
                 .unwrap();

@@ -9,7 +9,7 @@ use std::path::Path;
 
 /// Node options that are valid only in a shared file (the `cluster.toml` that all hosts use). They
 /// become `[[target]]` sections before validation, so serde's list of known fields omits them.
-const DISK_OPTIONS: [&str; 3] = ["disks", "capacity", "disk_ids"];
+const SHARED_FILE_DISK_OPTIONS: [&str; 3] = ["disks", "capacity", "disk_ids"];
 /// Minimum Jaro-Winkler similarity for a name to be suggested.
 const SIMILARITY_MIN: f64 = 0.8;
 
@@ -23,18 +23,18 @@ pub fn with_hints(error: anyhow::Error, path: &Path) -> anyhow::Error {
     anyhow!(add_hints_to_message(&toml_error.to_string(), &text))
 }
 
-fn add_hints_to_message(message: &str, text: &str) -> String {
+fn add_hints_to_message(message: &str, file_text: &str) -> String {
     let message = message.trim_end();
     let (problem, option_path) = message.rsplit_once("\nin ").unwrap_or((message, ""));
     let mut quoted_names = problem.split('`').skip(1).step_by(2);
     if problem.starts_with("unknown field")
-        && let Some(name) = quoted_names.next()
+        && let Some(unknown_name) = quoted_names.next()
     {
         let mut known_names: Vec<&str> = quoted_names.collect();
-        if known_names.contains(&"target") && text.contains("[[host]]") {
-            known_names.extend(DISK_OPTIONS);
+        if known_names.contains(&"target") && file_text.contains("[[host]]") {
+            known_names.extend(SHARED_FILE_DISK_OPTIONS);
         }
-        let similarity = |known: &str| strsim::jaro_winkler(name, known);
+        let similarity = |known: &str| strsim::jaro_winkler(unknown_name, known);
         let most_similar_name = known_names
             .iter()
             .max_by(|a, b| similarity(a).total_cmp(&similarity(b)));
@@ -46,17 +46,17 @@ fn add_hints_to_message(message: &str, text: &str) -> String {
             ),
         };
         return format!(
-            "{}unknown option `{name}`; {hint}",
-            line_number_prefix(name, text)
+            "{}unknown option `{unknown_name}`; {hint}",
+            line_number_prefix(unknown_name, file_text)
         );
     }
     match option_path.trim_matches('`').rsplit('.').next() {
         Some(name) if name.ends_with("_ms") && problem.starts_with("invalid type") => format!(
             "{}`{name}`: expected milliseconds without quotes or a unit, such as 3000",
-            line_number_prefix(name, text)
+            line_number_prefix(name, file_text)
         ),
         Some(name) if !name.is_empty() && !problem.starts_with("missing field") => {
-            format!("{}`{name}`: {problem}", line_number_prefix(name, text))
+            format!("{}`{name}`: {problem}", line_number_prefix(name, file_text))
         }
         _ => message.replace('\n', " "),
     }
@@ -66,10 +66,10 @@ fn add_hints_to_message(message: &str, text: &str) -> String {
 /// set the option `name`. Returns an empty string if there are no such lines, or more than three.
 fn line_number_prefix(name: &str, text: &str) -> String {
     let sets_option = |line: &str| {
-        let code = line.split('#').next().unwrap_or_default().trim();
-        let keys = match code.strip_prefix('[') {
+        let line_without_comment = line.split('#').next().unwrap_or_default().trim();
+        let keys = match line_without_comment.strip_prefix('[') {
             Some(header) => vec![header],
-            None => code.rsplit('=').skip(1).collect(),
+            None => line_without_comment.rsplit('=').skip(1).collect(),
         };
         keys.iter()
             .filter_map(|key| key.rsplit(['{', ',']).next())
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_name_the_line_and_the_nearest_option() {
+    fn errors_give_line_number_and_most_similar_option() {
         for (options, expected) in [
             (
                 "disks = ['/a']\nstagging = '1G'",

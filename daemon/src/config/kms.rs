@@ -5,7 +5,7 @@ use super::defaults;
 use anyhow::{Result, bail};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
-use tenfour_kms::service::{EngineConfig, ServiceConfig, Services};
+use tenfour_kms::service::{ServiceApiConfig, ServiceConfig, Services};
 use tenfour_report::units::Period;
 
 /// Contents of the file passed to `tenfour up --kms`.
@@ -79,7 +79,7 @@ impl KmsSection {
                 let mount = mount.unwrap_or_else(|| "transit".to_owned());
                 (
                     url,
-                    EngineConfig::Vault {
+                    ServiceApiConfig::Vault {
                         mount,
                         namespace,
                         token_file,
@@ -98,7 +98,7 @@ impl KmsSection {
                 ..
             } => (
                 url,
-                EngineConfig::Aws {
+                ServiceApiConfig::Aws {
                     region,
                     credentials_file,
                     profile,
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn service_must_be_one_kind_with_distinct_keys() {
+    fn invalid_or_conflicting_kms_sections_are_rejected() {
         let vault_section = "[[kms]]\nvault = \"http://127.0.0.1:8200\"\ntoken_file = \"t\"\nkeys = [\"a\", \
              \"b\"]\n";
         let aws_section = "[[kms]]\naws = \"http://127.0.0.1:1\"\nregion = \"r\"\ncredentials_file = \
@@ -178,7 +178,7 @@ mod tests {
             (5, 300)
         );
         assert!(
-            matches!(&configs[0].engine, EngineConfig::Vault { mount, .. } if mount == "transit")
+            matches!(&configs[0].engine, ServiceApiConfig::Vault { mount, .. } if mount == "transit")
         );
         for (invalid_text, expected_message) in [
             ("[[kms]]\nkeys = [\"a\"]\n".to_owned(), "either `vault`"),

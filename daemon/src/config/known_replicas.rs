@@ -7,7 +7,7 @@
 //! host share the cache.
 
 use super::ClusterSection;
-use crate::files::replace_private_text;
+use crate::files::write_private_text_concurrently;
 use anyhow::Result;
 use std::path::{Path, PathBuf};
 use tenfour_types::HostPort;
@@ -37,7 +37,7 @@ pub fn save_known_replicas(
     if std::fs::read_to_string(&path).is_ok_and(|existing_text| existing_text == text) {
         return Ok(());
     }
-    replace_private_text(&path, &text)
+    write_private_text_concurrently(&path, &text)
 }
 
 /// Returns the addresses cached next to `config_path`, or none if the cache belongs to another

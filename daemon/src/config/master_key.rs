@@ -42,34 +42,34 @@ pub fn load_master_keys(file: Option<&Path>) -> Result<MasterKeys> {
 /// replica's file yields empty settings.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
-pub struct GatewayKeys {
+pub struct GatewayKeySettings {
     pub master_key_file: Option<PathBuf>,
     pub kms: Vec<KmsSection>,
 }
 
-impl ProcessFile for GatewayKeys {
+impl ProcessFile for GatewayKeySettings {
     const ROLE: &'static str = "gateway";
 }
 
 /// Reads the encryption key settings from `config_path`. That is either one process's configuration
 /// file or the `cluster.toml` that all hosts share, in which case this host's gateway section is
 /// used.
-pub fn read_gateway_keys(config_path: &Path) -> Result<GatewayKeys> {
+pub fn read_gateway_key_settings(config_path: &Path) -> Result<GatewayKeySettings> {
     let table = read_table(config_path)?;
     if SharedConfig::is_shared(&table)
         && let Ok(shared_config) = SharedConfig::from_table(table)
         && shared_config
             .this_host()
-            .and_then(|host| shared_config.process_config(host, GatewayKeys::ROLE))
+            .and_then(|host| shared_config.process_config(host, GatewayKeySettings::ROLE))
             .is_err()
     {
         // This host has no gateway, but the environment may still supply master keys.
-        return Ok(GatewayKeys::default());
+        return Ok(GatewayKeySettings::default());
     }
     read_process_config(config_path, None)
 }
 
-impl GatewayKeys {
+impl GatewayKeySettings {
     /// Loads the master keys as the gateway would, but using this process's environment.
     pub fn load_master_keys(&self) -> Result<MasterKeys> {
         load_master_keys(self.master_key_file.as_deref())
@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn key_file_is_read_and_errors_name_it() {
+    fn key_file_is_loaded_and_errors_include_its_path() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("master.key");
         let error_text = || format!("{:#}", load_master_keys(Some(&path)).unwrap_err());

@@ -6,12 +6,14 @@ use std::path::Path;
 use tenfour_report::units::ByteSize;
 
 /// With `auto`, the cache size is the usable memory divided by this number.
-const CACHE_DIVISOR: u64 = 8;
+const AUTO_CACHE_DIVISOR: u64 = 8;
 
 /// Parses a cache size, which may be `auto`.
 pub fn parse_cache_size(text: &str) -> Result<ByteSize, String> {
     match text {
-        "auto" => Ok(ByteSize::mib((usable_memory_bytes() / CACHE_DIVISOR) >> 20)),
+        "auto" => Ok(ByteSize::mib(
+            (usable_memory_bytes() / AUTO_CACHE_DIVISOR) >> 20,
+        )),
         _ => text.parse().map_err(|error| format!("{error}, or `auto`")),
     }
 }
@@ -35,11 +37,11 @@ fn usable_memory_bytes() -> u64 {
 }
 
 /// Returns the lowest memory limit of the listed cgroups and their ancestors, for cgroup v1 and v2.
-/// `cgroups` is the text of `/proc/self/cgroup`. Missing files are skipped, because a container may
+/// `proc_cgroup_text` is the text of `/proc/self/cgroup`. Missing files are skipped, because a container may
 /// see only the root of the hierarchy.
-fn cgroup_memory_limit(mount: &Path, cgroups: &str) -> Option<u64> {
+fn cgroup_memory_limit(mount: &Path, proc_cgroup_text: &str) -> Option<u64> {
     let mut limit_files = Vec::new();
-    for line in cgroups.lines() {
+    for line in proc_cgroup_text.lines() {
         let mut fields = line.splitn(3, ':').skip(1);
         let (root, limit_file_names) = match fields.next() {
             Some("") => (mount.to_owned(), &["memory.max", "memory.high"][..]),

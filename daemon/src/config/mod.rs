@@ -27,16 +27,16 @@ pub use identity_providers::{IdentityProviderSection, identity_provider_configs}
 pub use kms::{KmsSection, read_kms_file, service_configs};
 pub use known_replicas::{load_known_replicas, save_known_replicas};
 pub use master_key::{
-    GatewayKeys, has_master_keys_in_environment, load_master_keys, read_gateway_keys,
+    GatewayKeySettings, has_master_keys_in_environment, load_master_keys, read_gateway_key_settings,
 };
 pub use memory::parse_cache_size;
 pub use plan::Plan;
 pub use process::{DiskSection, GatewayFile, LogOptions, MetaFile, NodeFile, parse_capacity};
 pub use proxies::ProxiesSection;
 pub use shared::{
-    Host, NoConfigFileError, ProcessFile, RoleNotOnHostError, SHARED_FILE, SharedConfig,
-    default_config_path, expand_ranges, hostname, read_cluster_section, read_process_config,
-    read_table,
+    DEFAULT_SHARED_FILE_PATH, Host, NoConfigFileError, ProcessFile, RoleNotOnHostError,
+    SharedConfig, default_config_path, expand_ranges, hostname, read_cluster_section,
+    read_process_config, read_table,
 };
 pub use sign_in::SignInSection;
 pub use traces::TracingSection;

@@ -148,10 +148,10 @@ impl DiskSection {
 
 /// Parses a disk's capacity. Rejects values below 1 MB, which most likely lack a unit.
 pub fn parse_capacity(text: &str) -> anyhow::Result<ByteSize> {
-    reject_missing_unit(text.parse()?).map_err(anyhow::Error::msg)
+    check_minimum_capacity(text.parse()?).map_err(anyhow::Error::msg)
 }
 
-fn reject_missing_unit(capacity: ByteSize) -> Result<ByteSize, String> {
+fn check_minimum_capacity(capacity: ByteSize) -> Result<ByteSize, String> {
     match capacity.0 {
         bytes @ ..1_000_000 => Err(format!(
             "a capacity of {bytes} bytes is too small: add a unit, as in \"18TB\" or \"500GiB\", \
@@ -164,7 +164,7 @@ fn reject_missing_unit(capacity: ByteSize) -> Result<ByteSize, String> {
 fn deserialize_capacity<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<ByteSize>, D::Error> {
-    let capacity = reject_missing_unit(ByteSize::deserialize(deserializer)?);
+    let capacity = check_minimum_capacity(ByteSize::deserialize(deserializer)?);
     capacity.map(Some).map_err(serde::de::Error::custom)
 }
 

@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn networks_are_checked_when_the_file_is_read() {
+    fn trusted_proxy_networks_are_validated() {
         let parse_proxies =
             |text: &str| toml::from_str::<ProxiesSection>(text).unwrap().to_proxies();
         assert_eq!(

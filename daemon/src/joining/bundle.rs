@@ -59,11 +59,11 @@ impl Drop for JoinBundle {
     }
 }
 
-/// Returns the handler for join requests. `meta_file` is the replica's configuration, which was
+/// Returns the handler for join requests. `replica_file` is the replica's configuration, which was
 /// read from `config_path`.
-pub fn join_handler(config_path: PathBuf, meta_file: MetaFile) -> JoinHandler {
+pub fn join_handler(config_path: PathBuf, replica_file: MetaFile) -> JoinHandler {
     Arc::new(move |join_request| {
-        build_bundle(&config_path, &meta_file, join_request)
+        build_bundle(&config_path, &replica_file, join_request)
             .map_err(|error| format!("{error:#}").into())
     })
 }

@@ -26,14 +26,17 @@ pub const UPDATE_ATTEMPTS_MAX: usize = 10;
 pub type DocumentUpdates = Vec<(String, Option<String>)>;
 
 /// Returns the documents whose names start with `prefix`, with the prefix stripped.
-fn documents<'a>(config: &'a Config, prefix: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
+fn documents_with_prefix<'a>(
+    config: &'a Config,
+    prefix: &'a str,
+) -> impl Iterator<Item = (&'a str, &'a str)> {
     let entries = config.identities.documents.range(prefix.to_owned()..);
     entries.map_while(move |(name, text)| Some((name.strip_prefix(prefix)?, text.as_str())))
 }
 
 /// Returns the `cluster.toml` sections of the hosts that have joined, by host id.
 pub fn host_sections(config: &Config) -> BTreeMap<u32, String> {
-    let host_documents = documents(config, HOST_PREFIX);
+    let host_documents = documents_with_prefix(config, HOST_PREFIX);
     host_documents
         .filter_map(|(id, section)| Some((id.parse().ok()?, section.to_owned())))
         .collect()
@@ -52,7 +55,7 @@ pub async fn try_update_documents(
     updates: DocumentUpdates,
 ) -> Result<bool> {
     let change = IdentityChange {
-        revision: snapshot.identities.revision,
+        expected_revision: snapshot.identities.revision,
         documents: updates,
         ..IdentityChange::default()
     };

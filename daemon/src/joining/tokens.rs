@@ -1,7 +1,7 @@
 //! Stores a record for each issued join token. The records hold no secrets, because the token
 //! itself is derived from the cluster key and the token id.
 
-use super::documents;
+use super::documents_with_prefix;
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -33,7 +33,7 @@ pub fn list(config: &Config) -> BTreeMap<u64, Token> {
             serde_json::from_str(text).ok()?,
         ))
     };
-    documents(config, TOKEN_PREFIX)
+    documents_with_prefix(config, TOKEN_PREFIX)
         .filter_map(parse_token)
         .collect()
 }

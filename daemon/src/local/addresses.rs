@@ -11,8 +11,11 @@ const PORT_RANGE: std::ops::Range<u16> = 20_000..32_000;
 /// Maximum number of ports to try for one listener.
 const ATTEMPTS_MAX: usize = 200;
 
-/// Returns `count` distinct free loopback addresses that are not in `reserved_addresses`.
-pub fn free_addresses(count: usize, reserved_addresses: &[SocketAddr]) -> Result<Vec<SocketAddr>> {
+/// Returns `count` distinct free loopback addresses that are not in `fixed_listen_addresses`.
+pub fn find_free_loopback_addresses(
+    count: usize,
+    reserved_addresses: &[SocketAddr],
+) -> Result<Vec<SocketAddr>> {
     find_free_addresses_on_hosts(
         &vec![IpAddr::from(Ipv4Addr::LOCALHOST); count],
         reserved_addresses,
@@ -32,7 +35,7 @@ pub fn assign_hosts_round_robin(configured_hosts: &[IpAddr], count: usize) -> Ve
 }
 
 /// Returns one socket address with a free port for each IP address in `hosts`. The results are
-/// distinct, and none is in `reserved_addresses`.
+/// distinct, and none is in `fixed_listen_addresses`.
 pub fn find_free_addresses_on_hosts(
     hosts: &[IpAddr],
     reserved_addresses: &[SocketAddr],

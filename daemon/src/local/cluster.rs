@@ -1,8 +1,8 @@
 //! Runs a whole cluster as processes on this machine: metadata replicas, nodes and gateways.
 
 use crate::config::Credentials;
-use crate::connect::{READY_TIMEOUT, connect_within};
-use crate::local::layout::{ClusterOptions, Layout, remove_node};
+use crate::connect::{READY_TIMEOUT, connect_with_retry};
+use crate::local::layout::{Layout, LocalClusterOptions, remove_node};
 use crate::local::lost_metadata::ensure_metadata_not_lost;
 use crate::local::rdma_endpoints::RdmaEndpoints;
 use crate::local::stopped::ensure_no_unfinished_restore;
@@ -17,7 +17,7 @@ use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::cluster::ClusterSuccess;
 use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection};
 use tenfour_placement::NodeState;
-use tenfour_report::health::is_unreadable;
+use tenfour_report::health::has_unreadable_placement_group;
 use tenfour_report::shapes::Shapes;
 use tenfour_types::{Level, NodeId, Scaled};
 use tokio::time::{Instant, sleep};
@@ -46,7 +46,7 @@ impl LocalCluster {
     /// start, as long as every object is readable.
     pub async fn start(
         root: &Path,
-        options: ClusterOptions,
+        options: LocalClusterOptions,
         restart_on_exit: bool,
     ) -> Result<Self> {
         let mut layout = Layout::open_or_create(root, options)?;
@@ -78,7 +78,7 @@ impl LocalCluster {
             "choose another address with --rdma ADDRESS:PORT",
         )?;
         ensure_ports_free(
-            layout.console().as_slice(),
+            layout.console_address().as_slice(),
             "cannot serve the console",
             "choose another address with --console-listen ADDRESS:PORT",
         )?;
@@ -99,7 +99,8 @@ impl LocalCluster {
         };
         let meta_replicas = spawn_all(&layout, "meta", layout.replica_names());
         wait_until_all_ready(&meta_replicas).await?;
-        let metadata = connect_within(&layout.cluster_section(), READY_TIMEOUT.scaled()).await?;
+        let metadata =
+            connect_with_retry(&layout.cluster_section(), READY_TIMEOUT.scaled()).await?;
         apply_node_removals(&mut layout, &metadata).await?;
         let nodes = spawn_all(&layout, "node", layout.node_names());
         wait_for_enough_nodes(&nodes, &layout.plan.node_ids(), &metadata).await?;
@@ -125,7 +126,7 @@ impl LocalCluster {
 
     /// Watches the plan (`cluster.toml`), starting added nodes and stopping removed ones. Runs
     /// until the future is dropped.
-    pub async fn follow_plan(&mut self) {
+    pub async fn sync_nodes_with_plan(&mut self) {
         loop {
             sleep(PLAN_POLL_INTERVAL).await;
             if let Err(error) = self.layout.reload_plan() {
@@ -189,14 +190,14 @@ impl LocalCluster {
         let deadline = Instant::now() + max_wait;
         loop {
             let map = self.metadata.refresh_map().await?;
-            let (complete_group_count, group_count) =
-                (map.groups_at_full_width(), map.groups.len());
-            if complete_group_count == group_count {
+            let (full_width_group_count, group_count) =
+                (map.healthy_group_count(), map.groups.len());
+            if full_width_group_count == group_count {
                 return Ok(());
             }
             if Instant::now() > deadline {
                 bail!(
-                    "only {complete_group_count} of {group_count} placement groups have all 14 disks in service \
+                    "only {full_width_group_count} of {group_count} placement groups have all 14 disks in service \
                      after {} s",
                     max_wait.as_secs()
                 );
@@ -241,7 +242,7 @@ fn spawn(layout: &Layout, role: &str, name: String, restart_on_exit: bool) -> Pr
         // The supervisor restores a missing configuration file when it restarts a process. Exclude
         // meta-1: its saved file may still have `bootstrap` set, which would let it bootstrap the
         // cluster a second time.
-        config_file: (name != "meta-1").then_some(config_path),
+        config_file_to_restore: (name != "meta-1").then_some(config_path),
         log_path: layout.log_file(&name),
         restart_on_exit,
         name,
@@ -272,15 +273,20 @@ async fn wait_for_enough_nodes(
             .map(|node| node.wait_ready(NODE_START_TIMEOUT.scaled())),
     )
     .await;
-    let mut map = (*metadata.refresh_map().await?).clone();
+    let mut map_with_late_nodes_down = (*metadata.refresh_map().await?).clone();
     for (node_id, ready_result) in node_ids.iter().zip(ready_results) {
         let Err(error) = ready_result else { continue };
         tracing::warn!("starting the cluster without one of its nodes: {error:#}");
-        if let Some(node) = map.nodes.get_mut(&NodeId(*node_id)) {
+        if let Some(node) = map_with_late_nodes_down.nodes.get_mut(&NodeId(*node_id)) {
             node.state = NodeState::Down;
         }
     }
-    if is_unreadable(&map, Shapes::fetch(metadata, &map).await.widest) {
+    if has_unreadable_placement_group(
+        &map_with_late_nodes_down,
+        Shapes::fetch(metadata, &map_with_late_nodes_down)
+            .await
+            .widest,
+    ) {
         wait_until_all_ready(nodes).await
     } else {
         Ok(())

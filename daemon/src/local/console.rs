@@ -53,7 +53,7 @@ impl PortReservation {
 impl ConsoleListen {
     /// Returns the console's address, with a `PortReservation` if the port was chosen
     /// automatically. Returns `None` if the console is disabled or no port is free. An automatic
-    /// choice avoids the ports of `reserved_addresses`, the cluster's other listen addresses.
+    /// choice avoids the ports of `fixed_listen_addresses`, the cluster's other listen addresses.
     pub fn choose_address(
         self,
         reserved_addresses: &[SocketAddr],
@@ -78,7 +78,10 @@ impl ConsoleListen {
 mod tests {
     use super::*;
 
-    fn address(listen: ConsoleListen, reserved_addresses: &[SocketAddr]) -> Option<SocketAddr> {
+    fn chosen_address(
+        listen: ConsoleListen,
+        reserved_addresses: &[SocketAddr],
+    ) -> Option<SocketAddr> {
         listen
             .choose_address(reserved_addresses)
             .map(|(socket_address, _reservation)| socket_address)
@@ -86,17 +89,17 @@ mod tests {
 
     #[test]
     fn auto_port_avoids_cluster_ports() {
-        assert_eq!(address("none".parse().unwrap(), &[]), None);
+        assert_eq!(chosen_address("none".parse().unwrap(), &[]), None);
         let explicit_listen: ConsoleListen = "127.0.0.1:9100".parse().unwrap();
         assert_eq!(
-            address(explicit_listen, &[]),
+            chosen_address(explicit_listen, &[]),
             Some(SocketAddr::from(([127, 0, 0, 1], 9100)))
         );
         assert!("9100".parse::<ConsoleListen>().is_err());
         let reserved_addresses: Vec<SocketAddr> = (DEFAULT_PORT..DEFAULT_PORT + 2)
             .map(|port| ([0, 0, 0, 0], port).into())
             .collect();
-        let auto_address = address(ConsoleListen::Auto, &reserved_addresses);
+        let auto_address = chosen_address(ConsoleListen::Auto, &reserved_addresses);
         assert!(
             auto_address.is_none_or(|socket_address| socket_address.port() >= DEFAULT_PORT + 2
                 && socket_address.ip().is_loopback()),

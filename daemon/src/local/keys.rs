@@ -1,8 +1,8 @@
 //! Generates and validates user credentials, and locates or creates the cluster's master key.
 
 use crate::config::{
-    Credentials, GatewayKeys, has_master_keys_in_environment, load_master_keys,
-    read_cluster_section, read_gateway_keys,
+    Credentials, GatewayKeySettings, has_master_keys_in_environment, load_master_keys,
+    read_cluster_section, read_gateway_key_settings,
 };
 use crate::files::{PathContext, parent_dir, write_private_text};
 use crate::log::notice;
@@ -48,7 +48,7 @@ pub fn resolve_master_key_file(
         .ok()
         .and_then(|keys| keys.master_key_file);
     let non_default_key_file = explicit_file
-        .map(|explicit_file| canonicalize_in_root(root, explicit_file))
+        .map(|explicit_file| canonicalize_if_inside_root(root, explicit_file))
         .or_else(|| {
             previous_key_file
                 .clone()
@@ -84,9 +84,9 @@ pub fn resolve_master_key_file(
 /// Returns the encryption key settings from the last start of the cluster in `root`. The cluster's
 /// directory may have been moved or copied since then, so a master key path inside the old
 /// directory is rewritten to point into `root`.
-pub fn read_last_key_settings(root: &Path) -> Result<GatewayKeys> {
+pub fn read_last_key_settings(root: &Path) -> Result<GatewayKeySettings> {
     let config_path = root.join("gateway-1/config.toml");
-    let mut key_settings = read_gateway_keys(&config_path)?;
+    let mut key_settings = read_gateway_key_settings(&config_path)?;
     // The directory's old location is the parent of the recorded cluster key path, because
     // `cluster.key` is always at the top level of the cluster's directory.
     let old_root = read_cluster_section(&config_path)
@@ -102,7 +102,7 @@ pub fn read_last_key_settings(root: &Path) -> Result<GatewayKeys> {
 
 /// If `file` is inside `root`, possibly through `..` or a symlink, canonicalizes its directory so
 /// that a prefix check can later recognize it as inside `root`. Returns other paths unchanged.
-fn canonicalize_in_root(root: &Path, file: &Path) -> PathBuf {
+fn canonicalize_if_inside_root(root: &Path, file: &Path) -> PathBuf {
     let dir = parent_dir(file)
         .canonicalize()
         .ok()
@@ -208,10 +208,10 @@ mod tests {
         }
         create_master_key(&outside_key_file).unwrap();
         let resolve_with_last_key_file = |previous_key_file: &Path| {
-            let key_file = old_root.join("cluster.key");
+            let cluster_key_file = old_root.join("cluster.key");
             let text = format!(
                 "master_key_file = {previous_key_file:?}\n[cluster]\nid = '5f'\nkey_file = \
-                 {key_file:?}\nmetadata = []\n"
+                 {cluster_key_file:?}\nmetadata = []\n"
             );
             fs::write(new_root.join("gateway-1/config.toml"), text).unwrap();
             resolve_master_key_file(&new_root, None).map(Option::unwrap)

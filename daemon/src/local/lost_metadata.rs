@@ -5,14 +5,19 @@
 use anyhow::{Result, bail};
 use std::path::Path;
 use tenfour_metadata::restore::is_uninitialised;
-use tenfour_node::store::SUPERBLOCK;
+use tenfour_node::store::SUPERBLOCK_FILE_NAME;
 
 /// Counts the nodes that have initialized their disks, which happens only in a bootstrapped
 /// cluster.
 pub fn initialized_node_count(root: &Path, node_names: &[String]) -> usize {
     node_names
         .iter()
-        .filter(|name| root.join(name).join("target").join(SUPERBLOCK).exists())
+        .filter(|name| {
+            root.join(name)
+                .join("target")
+                .join(SUPERBLOCK_FILE_NAME)
+                .exists()
+        })
         .count()
 }
 
@@ -41,11 +46,11 @@ pub fn ensure_metadata_not_lost(
     );
 }
 
-/// Fails if a majority of `dirs` still hold a replica's data. Starting those replicas loses
+/// Fails if a majority of `replica_dirs` still hold a replica's data. Starting those replicas loses
 /// nothing, so no restore is needed. Does blocking I/O.
-pub fn ensure_no_intact_majority<'a>(dirs: impl Iterator<Item = &'a Path>) -> Result<()> {
+pub fn ensure_no_intact_majority<'a>(replica_dirs: impl Iterator<Item = &'a Path>) -> Result<()> {
     // If a metadata store cannot be read, do not assume that it is intact.
-    let intact_flags: Vec<bool> = dirs
+    let intact_flags: Vec<bool> = replica_dirs
         .map(|dir| !is_uninitialised(dir).unwrap_or(true))
         .collect();
     let (intact_count, replica_count) = (
@@ -80,7 +85,7 @@ mod tests {
         let disk_dir = dir.path().join("node-2/target");
         std::fs::create_dir_all(&disk_dir).unwrap();
         check().unwrap();
-        std::fs::write(disk_dir.join(SUPERBLOCK), b"x").unwrap();
+        std::fs::write(disk_dir.join(SUPERBLOCK_FILE_NAME), b"x").unwrap();
         let error_text = check().unwrap_err().to_string();
         assert!(
             error_text.contains("meta-1, meta-2, meta-3 have none")

@@ -46,7 +46,7 @@ pub struct ProcessSpec {
     pub restart_on_exit: bool,
     /// The process's configuration file. If the file is missing at a restart, the supervisor
     /// recreates it with the contents that it had at the first start.
-    pub config_file: Option<PathBuf>,
+    pub config_file_to_restore: Option<PathBuf>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -85,14 +85,14 @@ impl Process {
         let (state_sender, state_rx) = watch::channel(State::Starting);
         let (name, restart_on_exit) = (spec.name.clone(), spec.restart_on_exit);
         let saved_config = spec
-            .config_file
+            .config_file_to_restore
             .clone()
             .and_then(|path| std::fs::read_to_string(&path).ok().map(|text| (path, text)));
         tokio::spawn(
             Supervisor {
                 spec,
-                config_file: saved_config,
-                state: state_sender,
+                saved_config_file: saved_config,
+                state_tx: state_sender,
             }
             .run(control_receiver),
         );
@@ -152,12 +152,12 @@ impl Process {
 
     /// Sends SIGKILL. The process is not restarted until `start` is called.
     pub async fn kill(&self) {
-        self.send_control(ControlMessage::Kill).await;
+        self.send_control_and_wait(ControlMessage::Kill).await;
     }
 
     /// Stops the process gracefully.
     pub async fn stop(&self) {
-        self.send_control(ControlMessage::Stop).await;
+        self.send_control_and_wait(ControlMessage::Stop).await;
     }
 
     /// Restarts the process after `kill` or `stop`.
@@ -165,7 +165,10 @@ impl Process {
         let _ = self.control_tx.send(ControlMessage::Start).await;
     }
 
-    async fn send_control(&self, make_message: impl FnOnce(oneshot::Sender<()>) -> ControlMessage) {
+    async fn send_control_and_wait(
+        &self,
+        make_message: impl FnOnce(oneshot::Sender<()>) -> ControlMessage,
+    ) {
         let (done_sender, done_receiver) = oneshot::channel();
         if self
             .control_tx
@@ -180,8 +183,8 @@ impl Process {
 
 struct Supervisor {
     spec: ProcessSpec,
-    config_file: Option<(PathBuf, String)>,
-    state: watch::Sender<State>,
+    saved_config_file: Option<(PathBuf, String)>,
+    state_tx: watch::Sender<State>,
 }
 
 enum ExitCause {
@@ -196,13 +199,14 @@ impl Supervisor {
             let started_at = Instant::now();
             let cause = match self.launch() {
                 Ok((child, log_offset)) => {
-                    self.watch(child, log_offset, &mut control_receiver).await
+                    self.supervise_until_exit(child, log_offset, &mut control_receiver)
+                        .await
                 }
                 Err(error) => ExitCause::Unexpected(format!("{error:#}")),
             };
             let should_restart = match cause {
                 ExitCause::Requested => {
-                    self.state.send_replace(State::Stopped);
+                    self.state_tx.send_replace(State::Stopped);
                     false
                 }
                 ExitCause::Unexpected(reason) => {
@@ -211,7 +215,7 @@ impl Supervisor {
                         reason,
                         "a process exited unexpectedly"
                     );
-                    self.state.send_replace(State::Died { reason });
+                    self.state_tx.send_replace(State::Died { reason });
                     self.spec.restart_on_exit
                 }
             };
@@ -224,13 +228,17 @@ impl Supervisor {
                 return;
             }
             backoff = (backoff * 2).min(RESTART_BACKOFF.1);
-            self.state.send_replace(State::Starting);
+            self.state_tx.send_replace(State::Starting);
         }
     }
 
     /// Spawns the child. Also returns the log file offset at which this run's output begins.
     fn launch(&self) -> Result<(Child, u64)> {
-        if let Some((path, text)) = self.config_file.as_ref().filter(|(path, _)| !path.exists()) {
+        if let Some((path, text)) = self
+            .saved_config_file
+            .as_ref()
+            .filter(|(path, _)| !path.exists())
+        {
             path.parent()
                 .map_or(Ok(()), std::fs::create_dir_all)
                 .with_path(path)?;
@@ -246,7 +254,7 @@ impl Supervisor {
         let program = std::env::current_exe().context("failed to locate the tenfour executable")?;
         let child = build_command(std::env::var_os(LAUNCHER_ENV_VAR), &self.spec.name, program)
             .args(&self.spec.arguments)
-            .envs(allocator_env_var(&self.spec.arguments))
+            .envs(disable_huge_pages_env_var(&self.spec.arguments))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(log_file)
@@ -257,7 +265,7 @@ impl Supervisor {
         Ok((child, log_offset))
     }
 
-    async fn watch(
+    async fn supervise_until_exit(
         &self,
         mut child: Child,
         log_offset: u64,
@@ -266,7 +274,7 @@ impl Supervisor {
         let pid = child.id().unwrap_or(0);
         // Take stdin out of the child, because `Child::wait` would close it.
         let mut stdin = child.stdin.take();
-        let mut lines = child
+        let mut stdout_lines = child
             .stdout
             .take()
             .map(|stdout| BufReader::new(stdout).lines());
@@ -276,23 +284,23 @@ impl Supervisor {
                     let exit_status = status.map_or_else(|error| error.to_string(), |status| status.to_string());
                     return ExitCause::Unexpected(format!("{exit_status}; {}", describe_last_log_line(&self.spec.log_path, log_offset)));
                 }
-                line = next_line(&mut lines) => match line {
-                    Some(line) if line == READY_LINE => { self.state.send_replace(State::Ready { pid }); }
+                line = next_line_or_pending(&mut stdout_lines) => match line {
+                    Some(line) if line == READY_LINE => { self.state_tx.send_replace(State::Ready { pid }); }
                     Some(_) => {}
-                    None => lines = None,
+                    None => stdout_lines = None,
                 },
                 control = control_receiver.recv() => match control {
                     Some(ControlMessage::Start) => {}
                     Some(ControlMessage::Kill(done_sender)) => {
                         let _ = child.kill().await;
-                        self.state.send_replace(State::Stopped);
+                        self.state_tx.send_replace(State::Stopped);
                         let _ = done_sender.send(());
                         return ExitCause::Requested;
                     }
                     Some(ControlMessage::Stop(done_sender)) => {
                         drop(stdin.take());
                         self.wait_or_kill(&mut child).await;
-                        self.state.send_replace(State::Stopped);
+                        self.state_tx.send_replace(State::Stopped);
                         let _ = done_sender.send(());
                         return ExitCause::Requested;
                     }
@@ -325,7 +333,7 @@ impl Supervisor {
 /// nodes and metadata replicas. Returns `None` if the variable is already set. With huge pages,
 /// each thread takes at least 2 MiB, which across 14 nodes and 3 replicas is most of an idle
 /// cluster's memory. Gateways keep huge pages for throughput.
-fn allocator_env_var(arguments: &[String]) -> Option<(&'static str, &'static str)> {
+fn disable_huge_pages_env_var(arguments: &[String]) -> Option<(&'static str, &'static str)> {
     const HUGE_PAGES_ENV_VAR: &str = "MIMALLOC_ALLOW_THP";
     let is_gateway = arguments.first().is_some_and(|role| role == "gateway");
     (!is_gateway && std::env::var_os(HUGE_PAGES_ENV_VAR).is_none())
@@ -341,7 +349,7 @@ fn build_command(launcher: Option<OsString>, name: &str, program: PathBuf) -> Co
     command
 }
 
-async fn next_line<R: tokio::io::AsyncBufRead + Unpin>(
+async fn next_line_or_pending<R: tokio::io::AsyncBufRead + Unpin>(
     lines: &mut Option<tokio::io::Lines<R>>,
 ) -> Option<String> {
     match lines {

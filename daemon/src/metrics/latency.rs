@@ -11,9 +11,9 @@ use tenfour_types::metrics::{BOUNDS_MICROS, DiskMetrics, HistogramSnapshot, Repl
 
 /// Already recorded histograms, one per label set, to be encoded as one Prometheus metric family.
 #[derive(Debug)]
-struct Histograms(Vec<(Labels, HistogramSnapshot)>);
+struct HistogramFamily(Vec<(Labels, HistogramSnapshot)>);
 
-impl EncodeMetric for Histograms {
+impl EncodeMetric for HistogramFamily {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
         let bounds_seconds = BOUNDS_MICROS
             .iter()
@@ -51,13 +51,13 @@ impl MetricsPage {
         self.0.register(
             format!("tenfour_{name}"),
             help,
-            Histograms(histograms.into_iter().collect()),
+            HistogramFamily(histograms.into_iter().collect()),
         );
     }
 
     /// Adds the request metrics of each gateway. `gateways` pairs each gateway's name with its
     /// metrics.
-    pub fn add_requests(&mut self, gateways: &[(String, RequestMetrics)]) {
+    pub fn add_request_metrics(&mut self, gateways: &[(String, RequestMetrics)]) {
         let gateway_labels = |gateway: &String| vec![("gateway", gateway.clone())];
         let durations = gateways.iter().flat_map(|(gateway, metrics)| {
             metrics.requests.iter().map(move |request_series| {
@@ -73,11 +73,11 @@ impl MetricsPage {
         let transfer_series: Vec<_> = gateways
             .iter()
             .flat_map(|(gateway, metrics)| {
-                metrics.flows.iter().map(move |flow| {
+                metrics.flows.iter().map(move |transfer_metrics| {
                     let mut labels = gateway_labels(gateway);
-                    labels.push(("operation", flow.operation.clone()));
-                    labels.push(("transport", flow.transport.clone()));
-                    (labels, flow)
+                    labels.push(("operation", transfer_metrics.operation.clone()));
+                    labels.push(("transport", transfer_metrics.transport.clone()));
+                    (labels, transfer_metrics)
                 })
             })
             .collect();
@@ -115,7 +115,7 @@ impl MetricsPage {
     }
 
     fn add_bucket_requests(&mut self, gateways: &[(String, RequestMetrics)]) {
-        let series = || {
+        let bucket_series = || {
             gateways.iter().flat_map(|(gateway, metrics)| {
                 metrics.buckets.iter().map(move |(bucket, metrics)| {
                     (
@@ -125,15 +125,15 @@ impl MetricsPage {
                 })
             })
         };
-        if series().next().is_none() {
+        if bucket_series().next().is_none() {
             return;
         }
         let help =
             "Request duration per bucket, for the buckets tracked by the option `metrics_buckets`";
-        let durations = series().map(|(labels, metrics)| (labels, metrics.times.clone()));
+        let durations = bucket_series().map(|(labels, metrics)| (labels, metrics.times.clone()));
         self.add_histograms("gateway_bucket_request_duration_seconds", help, durations);
         let per_bucket_values = |read_field: fn(&BucketMetrics) -> u64| {
-            series()
+            bucket_series()
                 .map(|(labels, metrics)| (labels, read_field(metrics) as f64))
                 .collect::<Vec<_>>()
         };
@@ -159,8 +159,8 @@ impl MetricsPage {
 
     /// Adds the I/O latencies, queue depths and error counts that the nodes reported for their
     /// disks.
-    pub fn add_disks(&mut self, status: &ClusterStatus) {
-        let series = || {
+    pub fn add_disk_io_metrics(&mut self, status: &ClusterStatus) {
+        let disk_series = || {
             let node_disks = status.disk_metrics.iter();
             node_disks
                 .flat_map(|(node, disks)| disks.iter().map(|disk| (node.0, disk)))
@@ -175,7 +175,7 @@ impl MetricsPage {
                 })
         };
         let disk_histograms = |read_field: fn(&DiskMetrics) -> &HistogramSnapshot| {
-            series()
+            disk_series()
                 .map(|(labels, disk)| (labels, read_field(disk).clone()))
                 .collect::<Vec<_>>()
         };
@@ -197,7 +197,7 @@ impl MetricsPage {
             help,
             disk_histograms(|disk| &disk.reads),
         );
-        let queue_depths = series().map(|(labels, disk)| (labels, disk.waiting as f64));
+        let queue_depths = disk_series().map(|(labels, disk)| (labels, disk.waiting as f64));
         self.add_gauges(
             "target_waiting",
             "Shards queued for writing to or reading from a disk",
@@ -205,21 +205,22 @@ impl MetricsPage {
         );
         let help = "Elapsed time of the disk's current write, flush or read; a value of several seconds means \
              that the disk is hung";
-        let busy_seconds = series().map(|(labels, disk)| (labels, disk.busy_ms as f64 / 1e3));
+        let busy_seconds = disk_series().map(|(labels, disk)| (labels, disk.busy_ms as f64 / 1e3));
         self.add_gauges("target_busy_seconds", help, busy_seconds);
-        let errors = series().map(|(labels, disk)| (labels, disk.errors as f64));
+        let errors = disk_series().map(|(labels, disk)| (labels, disk.errors as f64));
         self.add_counters(
             "target_errors",
             "Failed disk writes, flushes and reads",
             errors,
         );
-        let unread_segments = series().map(|(labels, disk)| (labels, disk.unread_segments as f64));
+        let unread_segments =
+            disk_series().map(|(labels, disk)| (labels, disk.unread_segments as f64));
         let help = "Segments left to scan while the disk's shard index is being rebuilt";
         self.add_gauges("target_unread_segments", help, unread_segments);
     }
 
     /// Adds the flush and commit latencies of each metadata replica.
-    pub fn add_replicas(&mut self, replicas: &BTreeMap<u64, ReplicaMetrics>) {
+    pub fn add_replica_latencies(&mut self, replicas: &BTreeMap<u64, ReplicaMetrics>) {
         let replica_label = |id: &u64| ("replica", id.to_string());
         let flush_histograms = replicas
             .iter()
@@ -227,19 +228,18 @@ impl MetricsPage {
         let help = "Time a metadata replica takes to write and flush its log";
         self.add_histograms("metadata_log_flush_seconds", help, flush_histograms);
         let commit_histograms = replicas.iter().flat_map(|(id, metrics)| {
-            let led_groups = metrics
+            let groups_with_commits = metrics
                 .commits
                 .iter()
                 .filter(|(_, histogram)| histogram.count() > 0);
-            led_groups.map(move |(group, histogram)| {
+            groups_with_commits.map(move |(group, histogram)| {
                 (
                     vec![replica_label(id), ("group", group.0.to_string())],
                     histogram.clone(),
                 )
             })
         });
-        let help =
-            "Time until a command is committed by a majority of replicas, as measured by the group's leader";
+        let help = "Time until a command is committed by a majority of replicas, as measured by the group's leader";
         self.add_histograms("metadata_commit_seconds", help, commit_histograms);
     }
 }
@@ -279,7 +279,7 @@ mod tests {
         };
         request_counters.record(&request, SlowRequest::default);
         let mut page = MetricsPage::default();
-        page.add_requests(&[("g\"1".to_owned(), request_counters.metrics())]);
+        page.add_request_metrics(&[("g\"1".to_owned(), request_counters.metrics())]);
         let page = page.into_text();
         let metric_value = |metric: &str, labels: &str| {
             find_metric_value(
@@ -346,8 +346,8 @@ mod tests {
             commits: vec![(MetaGroupId(1), histogram.snapshot())],
         };
         let mut page = MetricsPage::default();
-        page.add_disks(&status);
-        page.add_replicas(&[(3, replica)].into());
+        page.add_disk_io_metrics(&status);
+        page.add_replica_latencies(&[(3, replica)].into());
         let page = page.into_text();
         let disk_labels = "{node=\"7\",target=\"70\"}";
         assert_eq!(

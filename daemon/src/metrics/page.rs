@@ -13,12 +13,12 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use tenfour_metadata_client::FlushWait;
 use tenfour_metadata_client::api::Backups;
 use tenfour_metadata_client::api::cluster::ClusterStatus;
-use tenfour_metadata_client::api::index::Backlog;
+use tenfour_metadata_client::api::index::EventBacklog;
 use tenfour_placement::{ClusterMap, NodeState};
 use tenfour_report::imports::ImportStatus;
 use tenfour_report::lifecycle::LifecycleProgress;
 use tenfour_report::model::Health;
-use tenfour_report::replication::{BucketReplication, Replication};
+use tenfour_report::replication::{BucketReplication, ReplicationByBucket};
 use tenfour_report::space::{SpaceUsage, object_bytes_left};
 use tenfour_report::usage::BucketUsageReport;
 use tenfour_report::verdict::{State, Verdict};
@@ -89,11 +89,11 @@ impl MetricsPage {
 
     /// Adds all metrics that are computed from the cluster's `Health`.
     pub fn add_health(&mut self, health: &Health) {
-        self.add_health_state(Verdict::new(health).state);
+        self.add_health_state(Verdict::new(health).worst_severity);
         self.add_nodes(&health.status, &health.effective_map);
         self.add_disk_usage(&health.status);
-        self.add_disks(&health.status);
-        self.add_events(&health.event_backlogs);
+        self.add_disk_io_metrics(&health.status);
+        self.add_event_backlogs(&health.event_backlogs);
         if let Some(replication) = &health.replication {
             self.add_replication(replication);
         }
@@ -120,7 +120,7 @@ impl MetricsPage {
     /// Adds the progress of the latest lifecycle scan. Adds nothing if no bucket has ever had
     /// lifecycle rules.
     pub fn add_lifecycle(&mut self, lifecycle: &LifecycleProgress) {
-        let Some(midnight_ms) = lifecycle.midnight_ms() else {
+        let Some(midnight_ms) = lifecycle.latest_scan_start_ms() else {
             return;
         };
         let help = "Unix time of the midnight at which the latest lifecycle scan was due";
@@ -138,8 +138,8 @@ impl MetricsPage {
     }
 
     /// Adds the backlog metrics of each event target.
-    fn add_events(&mut self, backlogs: &BTreeMap<String, Backlog>) {
-        let samples_of = |read_field: fn(&Backlog) -> f64| {
+    fn add_event_backlogs(&mut self, backlogs: &BTreeMap<String, EventBacklog>) {
+        let samples_of = |read_field: fn(&EventBacklog) -> f64| {
             backlogs.iter().map(move |(target, backlog)| {
                 (vec![("target", target.clone())], read_field(backlog))
             })
@@ -198,34 +198,35 @@ impl MetricsPage {
     }
 
     /// Adds the replication backlog metrics of each replicated bucket.
-    fn add_replication(&mut self, replication: &Replication) {
-        let mut add = |name: &str, help: &str, read_field: fn(&BucketReplication) -> u64| {
-            let series = replication.iter().map(|(bucket, state)| {
-                (vec![("bucket", bucket.clone())], read_field(state) as f64)
-            });
-            self.add_gauges(name, help, series);
-        };
-        add(
+    fn add_replication(&mut self, replication: &ReplicationByBucket) {
+        let mut add_bucket_gauges =
+            |name: &str, help: &str, read_field: fn(&BucketReplication) -> u64| {
+                let series = replication.iter().map(|(bucket, state)| {
+                    (vec![("bucket", bucket.clone())], read_field(state) as f64)
+                });
+                self.add_gauges(name, help, series);
+            };
+        add_bucket_gauges(
             "replication_oldest_pending_seconds",
             "Age of the oldest change that has not reached the bucket's destination",
             |state| state.oldest_pending_seconds,
         );
-        add(
+        add_bucket_gauges(
             "replication_pending_versions",
             "Versions waiting to be replicated",
             |state| state.pending.versions,
         );
-        add(
+        add_bucket_gauges(
             "replication_pending_bytes",
             "Size of the versions waiting to be replicated",
             |state| state.pending.bytes,
         );
-        add(
+        add_bucket_gauges(
             "replication_failed_versions",
             "Versions that could not be replicated, and are not retried automatically",
             |state| state.failed.versions,
         );
-        add(
+        add_bucket_gauges(
             "replication_failed_bytes",
             "Size of the versions that could not be replicated",
             |state| state.failed.bytes,
@@ -233,7 +234,7 @@ impl MetricsPage {
     }
 
     /// Adds the usage and quotas of each bucket.
-    pub fn add_buckets(&mut self, buckets: &[BucketUsageReport]) {
+    pub fn add_bucket_usage(&mut self, buckets: &[BucketUsageReport]) {
         let samples_of = |read_field: fn(&BucketUsageReport) -> Option<u64>| {
             let to_sample = |usage: &BucketUsageReport| {
                 Some((
@@ -316,7 +317,7 @@ impl MetricsPage {
         self.add_gauge(
             "stripes_counted_all",
             help,
-            f64::from(u8::from(stripes.is_complete)),
+            f64::from(u8::from(stripes.has_scanned_all_misplaced)),
         );
         let help = "Number of additional metadata replicas that can fail; -1 if a metadata group is \
              unavailable now";
@@ -334,12 +335,12 @@ impl MetricsPage {
         self.add_gauge(
             "placement_groups_at_full_width",
             help,
-            effective_map.groups_at_full_width() as f64,
+            effective_map.healthy_group_count() as f64,
         );
         self.add_gauge(
             "slots_moving",
             "Placement group slots whose shards are being moved to another disk",
-            effective_map.slots_moving() as f64,
+            effective_map.moving_slot_count() as f64,
         );
         self.add_gauge(
             "epoch",
@@ -430,8 +431,7 @@ impl MetricsPage {
         };
         let opening_flags = labelled_disks()
             .map(|(labels, disk)| (labels, f64::from(u8::from(is_opening(disk.disk)))));
-        let help =
-            "1 while the disk is opening or rebuilding its shard index; it returns to service afterwards";
+        let help = "1 while the disk is opening or rebuilding its shard index; it returns to service afterwards";
         self.add_gauges("target_late", help, opening_flags);
         let used_bytes = labelled_disks().map(|(labels, disk)| (labels, disk.used_bytes as f64));
         self.add_gauges(
@@ -466,7 +466,7 @@ impl MetricsPage {
         self.add_gauge(
             "object_bytes_left_at_full_width",
             help,
-            remaining_capacity.full_width_bytes as f64,
+            remaining_capacity.full_tolerance_bytes_left as f64,
         );
     }
 

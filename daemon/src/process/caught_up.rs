@@ -13,7 +13,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Polls the replicas forever, and sets `readiness` according to whether this replica has caught
 /// up. The replica is identified by its address, because its id changes when it rejoins after
 /// losing its data.
-pub(super) async fn monitor(
+pub(super) async fn monitor_catch_up(
     config: &MetadataConfig,
     own_address: &HostPort,
     readiness: &Readiness,
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn replica_without_a_leader_or_a_vote_is_not_ready() {
+    fn replica_is_not_ready_without_leader_or_voter_membership() {
         let is_ready =
             |status: MetadataStatus, id| check_caught_up(&status, &status, &address(id)).is_ok();
         let replicas = [(1, 9), (2, 9), (3, 9), (4, 9)];

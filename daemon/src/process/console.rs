@@ -44,7 +44,7 @@ pub fn config(
     };
     let console_config = Some(ConsoleConfig {
         s3_port,
-        sign_in: sign_in_configs,
+        sign_in_providers: sign_in_configs,
     });
     Ok(Some((
         http_config,
@@ -66,12 +66,12 @@ pub async fn serve(
         return;
     };
     tokio::select! {
-        () = listen(gateway, config, &admin, shutdown) => {}
+        () = bind_and_serve(gateway, config, &admin, shutdown) => {}
         () = admin.history.record(gateway.metadata(), &gateway.counters().requests) => {}
     }
 }
 
-async fn listen(
+async fn bind_and_serve(
     gateway: &Gateway,
     config: HttpConfig,
     admin: &AdminConfig,

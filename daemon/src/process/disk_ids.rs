@@ -56,7 +56,7 @@ pub(super) fn assign_ids(
         }
     }
     let mut choose_id = |contents: DirContents| {
-        let unmatched_disk_ids = || {
+        let unclaimed_registered_ids = || {
             let own_disks = map.disks.iter().filter(|(_, disk)| disk.node == node);
             own_disks
                 .map(|(id, _)| *id)
@@ -72,11 +72,11 @@ pub(super) fn assign_ids(
         // A missing or unreadable directory keeps the id of a lost disk, so that `tenfour status`
         // still shows that disk. An empty directory is a replacement, and gets a new id.
         let find_lost_id = || {
-            unmatched_disk_ids()
+            unclaimed_registered_ids()
                 .next_back()
                 .filter(|_| contents != DirContents::Empty)
         };
-        let id = unmatched_disk_ids()
+        let id = unclaimed_registered_ids()
             .find(|id| !map.is_lost(*id))
             .or_else(find_lost_id)
             .or_else(find_unused_id)?;
@@ -101,8 +101,8 @@ mod tests {
     use tenfour_placement::{Disk, DiskState};
 
     /// Runs `assign_ids` for node 7. `dirs` holds each directory's preferred id (0 for none) and
-    /// its contents. `live_ids` and `lost_ids` are the node's disks in the cluster map.
-    fn ids(dirs: &[(u32, DirContents)], live_ids: &[u32], lost_ids: &[u32]) -> Vec<u32> {
+    /// its contents. `live_ids` and `lost_member_ids` are the node's disks in the cluster map.
+    fn assigned_ids(dirs: &[(u32, DirContents)], live_ids: &[u32], lost_ids: &[u32]) -> Vec<u32> {
         let mut map = ClusterMap::default();
         for (ids, state) in [(live_ids, DiskState::Up), (lost_ids, DiskState::Poisoned)] {
             let disk = |id: &u32| {
@@ -129,19 +129,22 @@ mod tests {
         ids.into_iter().map(|id| id.0).collect()
     }
 
-    fn disk(id: u32) -> DirContents {
+    fn holds_disk(id: u32) -> DirContents {
         DirContents::Disk(DiskId(id))
     }
 
     #[test]
     fn ids_survive_added_removed_and_reordered_directories() {
         assert_eq!(
-            ids(&[(0, Unknown), (7001, Empty), (0, Empty)], &[], &[]),
+            assigned_ids(&[(0, Unknown), (7001, Empty), (0, Empty)], &[], &[]),
             [7002, 7001, 7003]
         );
-        assert_eq!(ids(&[(7001, disk(7002))], &[7001, 7002], &[]), [7002]);
         assert_eq!(
-            ids(&[(7001, Empty), (0, disk(7001))], &[7001], &[]),
+            assigned_ids(&[(7001, holds_disk(7002))], &[7001, 7002], &[]),
+            [7002]
+        );
+        assert_eq!(
+            assigned_ids(&[(7001, Empty), (0, holds_disk(7001))], &[7001], &[]),
             [7002, 7001]
         );
     }
@@ -149,18 +152,21 @@ mod tests {
     #[test]
     fn empty_directory_replaces_only_a_lost_disk() {
         for preferred_id in [0, 7002] {
-            let dirs = |contents| [(7001, disk(7001)), (preferred_id, contents)];
+            let dirs = |contents| [(7001, holds_disk(7001)), (preferred_id, contents)];
             assert_eq!(
-                ids(&dirs(Empty), &[7001, 7002], &[]),
+                assigned_ids(&dirs(Empty), &[7001, 7002], &[]),
                 [7001, 7002],
                 "an empty directory must keep the id of a live disk, which may not be mounted yet"
             );
-            assert_eq!(ids(&dirs(Unknown), &[7001], &[7002]), [7001, 7002]);
-            assert_eq!(ids(&dirs(Empty), &[7001], &[7002]), [7001, 7003]);
-            assert_eq!(ids(&dirs(disk(7003)), &[7001, 7003], &[7002]), [7001, 7003]);
+            assert_eq!(assigned_ids(&dirs(Unknown), &[7001], &[7002]), [7001, 7002]);
+            assert_eq!(assigned_ids(&dirs(Empty), &[7001], &[7002]), [7001, 7003]);
+            assert_eq!(
+                assigned_ids(&dirs(holds_disk(7003)), &[7001, 7003], &[7002]),
+                [7001, 7003]
+            );
             for contents in [Empty, Unknown] {
                 assert_eq!(
-                    ids(&dirs(contents), &[7001, 7003], &[7002]),
+                    assigned_ids(&dirs(contents), &[7001, 7003], &[7002]),
                     [7001, 7003],
                     "the directory must keep the id of the replacement disk, which may not be mounted yet"
                 );

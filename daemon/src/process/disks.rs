@@ -21,7 +21,7 @@ use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_metadata_client::api::cluster::ClusterSuccess;
 use tenfour_node::DiskConfig;
-use tenfour_node::store::{SUPERBLOCK, read_superblock_in};
+use tenfour_node::store::{SUPERBLOCK_FILE_NAME, read_superblock_in};
 use tenfour_placement::ClusterMap;
 use tenfour_report::units::ByteSize;
 use tenfour_types::{ClusterId, DiskId, NodeId};
@@ -70,28 +70,34 @@ impl ConfiguredDisk<'_> {
 /// Resolves each configured directory to a disk id, requesting ids for replacement disks from the
 /// metadata service. Skips new disks that appear not to be mounted.
 pub async fn resolve_configured_disks<'a>(
-    file: &'a NodeFile,
+    node_config: &'a NodeFile,
     map: &ClusterMap,
     metadata: &Metadata,
 ) -> Result<Vec<ConfiguredDisk<'a>>> {
-    if file.disks.is_empty() {
+    if node_config.disks.is_empty() {
         bail!("the node's configuration lists no disks: add a [[target]] section");
     }
-    let (mut disks, mut unmounted_error) = (Vec::with_capacity(file.disks.len()), None);
-    let cluster = file.cluster.cluster_id()?;
-    let dirs: Vec<_> = file
+    let (mut disks, mut unmounted_error) = (Vec::with_capacity(node_config.disks.len()), None);
+    let cluster = node_config.cluster.cluster_id()?;
+    let dirs: Vec<_> = node_config
         .disks
         .iter()
-        .map(|section| (section, inspect_dir(section, cluster, NodeId(file.id))))
+        .map(|section| {
+            (
+                section,
+                inspect_dir(section, cluster, NodeId(node_config.id)),
+            )
+        })
         .collect();
-    for (section, id) in file
-        .disks
-        .iter()
-        .zip(assign_ids(NodeId(file.id), &dirs, map)?)
+    for (section, id) in
+        node_config
+            .disks
+            .iter()
+            .zip(assign_ids(NodeId(node_config.id), &dirs, map)?)
     {
-        let disk = resolve_disk(file, section, id, map, metadata).await?;
+        let disk = resolve_disk(node_config, section, id, map, metadata).await?;
         if !map.disks.contains_key(&disk.id)
-            && let Err(error) = check_new_disk(section)
+            && let Err(error) = check_new_disk_is_mounted(section)
         {
             tracing::error!(target_id = %disk.id, "failed to create a new disk: {error:#}");
             unmounted_error = Some(error);
@@ -132,7 +138,9 @@ fn inspect_dir(section: &DiskSection, cluster: ClusterId, node: NodeId) -> DirCo
 /// directory may be on another file system, so the capacity in the cluster map is used instead.
 fn capacity_bytes(section: &DiskSection, id: DiskId, map: &ClusterMap) -> u64 {
     match map.disks.get(&id) {
-        Some(disk) if section.capacity.is_none() && !section.dir.join(SUPERBLOCK).exists() => {
+        Some(disk)
+            if section.capacity.is_none() && !section.dir.join(SUPERBLOCK_FILE_NAME).exists() =>
+        {
             u64::from(disk.weight) << 30
         }
         _ => section.capacity_bytes(),
@@ -140,8 +148,8 @@ fn capacity_bytes(section: &DiskSection, id: DiskId, map: &ClusterMap) -> u64 {
 }
 
 /// Fails if a new disk appears not to be mounted.
-pub(super) fn check_new_disk(section: &DiskSection) -> Result<()> {
-    if !section.dir.join(SUPERBLOCK).exists() {
+pub(super) fn check_new_disk_is_mounted(section: &DiskSection) -> Result<()> {
+    if !section.dir.join(SUPERBLOCK_FILE_NAME).exists() {
         require_mounted(&section.dir)?;
     }
     match section.capacity {
@@ -164,7 +172,7 @@ pub fn check_capacity(dir: &Path, capacity: ByteSize) -> Result<()> {
     // of the raw disk. Skip the check for file systems that report a size of 0.
     if filesystem_bytes > 0
         && capacity.0 / 8 * 7 > filesystem_bytes
-        && !dir.join(SUPERBLOCK).exists()
+        && !dir.join(SUPERBLOCK_FILE_NAME).exists()
     {
         bail!(
             "capacity = {capacity}, but the file system of {} has only {}: mount its disk, or \
@@ -177,13 +185,13 @@ pub fn check_capacity(dir: &Path, capacity: ByteSize) -> Result<()> {
 }
 
 async fn resolve_disk<'a>(
-    file: &NodeFile,
+    node_config: &NodeFile,
     section: &'a DiskSection,
     configured_id: DiskId,
     map: &ClusterMap,
     metadata: &Metadata,
 ) -> Result<ConfiguredDisk<'a>> {
-    let node = NodeId(file.id);
+    let node = NodeId(node_config.id);
     let disk_with_id = |id| ConfiguredDisk {
         section,
         id,
@@ -196,7 +204,8 @@ async fn resolve_disk<'a>(
     let dir = section.dir.display();
     match read_superblock_in(&section.dir) {
         Ok(Some(superblock))
-            if superblock.cluster == file.cluster.cluster_id()? && superblock.node == node =>
+            if superblock.cluster == node_config.cluster.cluster_id()?
+                && superblock.node == node =>
         {
             return Ok(disk_with_id(superblock.disk_id));
         }
@@ -264,7 +273,7 @@ fn has_leftovers(dir: &Path) -> io::Result<bool> {
     };
     Ok(names
         .iter()
-        .any(|name| name != SUPERBLOCK && name != "lost+found"))
+        .any(|name| name != SUPERBLOCK_FILE_NAME && name != "lost+found"))
 }
 
 /// Renames a lost disk's directory to `DIR.lost` if it holds leftover files. If that name is taken,
@@ -300,7 +309,7 @@ mod tests {
         );
         fs::create_dir(&dir).unwrap();
         fs::write(
-            dir.join(SUPERBLOCK),
+            dir.join(SUPERBLOCK_FILE_NAME),
             "created before the capacity was changed",
         )
         .unwrap();
@@ -315,7 +324,7 @@ mod tests {
         let lost_dir_names = ["target.lost", "target.lost-2", "target.lost-3"];
         for lost_dir_name in lost_dir_names {
             fs::create_dir(&dir).unwrap();
-            fs::write(dir.join(SUPERBLOCK), lost_dir_name).unwrap();
+            fs::write(dir.join(SUPERBLOCK_FILE_NAME), lost_dir_name).unwrap();
             move_leftovers_aside(&dir).unwrap();
             assert!(dir.exists(), "a partly created new disk must not be moved");
             fs::create_dir(dir.join("lost+found")).unwrap();

@@ -52,7 +52,8 @@ pub async fn reject_duplicate_id(
     let would_create_disk = |section: &DiskSection| {
         section.replace_lost && !is_same_machine || !map.disks.contains_key(&DiskId(section.id))
     };
-    let is_known_disk = |section: &DiskSection| match read_superblock_in(&section.dir) {
+    let is_registered_or_unreadable = |section: &DiskSection| match read_superblock_in(&section.dir)
+    {
         Ok(Some(superblock)) => {
             superblock.cluster == cluster_id && map.node_of(superblock.disk_id) == Some(node_id)
         }
@@ -64,7 +65,7 @@ pub async fn reject_duplicate_id(
         .any(|disk| disk.node == node_id && disk.state != DiskState::Poisoned);
     if has_registered_disks
         && node_config.disks.iter().any(would_create_disk)
-        && !node_config.disks.iter().any(is_known_disk)
+        && !node_config.disks.iter().any(is_registered_or_unreadable)
     {
         bail!(
             "node id = {} is already in use: the cluster knows this node at {}, and none of its disks \

@@ -17,7 +17,7 @@ use crate::config::{
     service_configs,
 };
 use crate::connect::{READY_TIMEOUT, connect_with_scope_and_retry};
-use crate::hosts::{cluster_listen_address, listen_address, parse_ip};
+use crate::hosts::{listen_address, listen_address_or_wildcard, parse_ip};
 use anyhow::{Context, Result, bail};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -32,7 +32,7 @@ use tenfour_metadata_client::ConfigScope;
 use tenfour_ops::audit::AuditLog;
 use tenfour_ops::direct::DirectReadSettings;
 use tenfour_ops::encryption::EncryptionSettings;
-use tenfour_ops::requester::directory;
+use tenfour_ops::requester::iam_directory;
 use tenfour_ops::trace::Tracer;
 use tenfour_outbound::events::EventsConfig;
 use tenfour_rdma::{Endpoint, Fabric, Provider};
@@ -48,7 +48,7 @@ const LIFECYCLE_DAY_MIN: Duration = Duration::from_secs(1);
 /// logged bucket.
 const BUCKET_LOGS_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Valid sizes of `direct_read_window`, other than 0.
-const DIRECT_READ_WINDOWS: std::ops::RangeInclusive<u64> = 1 << 20..=1 << 30;
+const DIRECT_READ_WINDOW_RANGE: std::ops::RangeInclusive<u64> = 1 << 20..=1 << 30;
 /// `coredump_filter` value (see core(5)) that dumps ELF headers and no memory.
 const CORE_DUMP_WITHOUT_MEMORY: &str = "0x10";
 /// Response to requests that arrive before the gateway is ready.
@@ -57,7 +57,7 @@ const STARTING_MESSAGE: &str =
 
 /// What an operator command needs from the gateway in which it runs, when it is invoked through the
 /// admin API.
-pub struct CommandHost {
+pub struct GatewayCommandContext {
     pub gateway: Gateway,
     /// The gateway's name.
     pub name: String,
@@ -67,66 +67,81 @@ pub struct CommandHost {
 }
 
 /// Creates the commands that a gateway's admin API offers.
-pub type CommandFactory = fn(CommandHost) -> Arc<dyn Commands>;
+pub type CommandFactory = fn(GatewayCommandContext) -> Arc<dyn Commands>;
 
 /// Runs the gateway until shutdown is requested.
 pub async fn run(
     arguments: ProcessArguments,
     command_factory: Option<CommandFactory>,
 ) -> Result<()> {
-    let (path, mut file) = arguments.read_config_file::<GatewayFile>()?;
-    logging::reload_on_sighup(&arguments, &file)?;
-    file.cluster.add_known_replicas(&path);
-    file.cluster.apply_to_process();
-    raise_descriptor_limit(file.connections_max);
+    let (path, mut gateway_file) = arguments.read_config_file::<GatewayFile>()?;
+    logging::apply_and_reload_on_sighup(&arguments, &gateway_file)?;
+    gateway_file.cluster.add_known_replicas(&path);
+    gateway_file.cluster.apply_to_process();
+    raise_descriptor_limit(gateway_file.connections_max);
     exclude_memory_from_core_dumps();
     let mut signals = ShutdownSignals::listen(arguments.end_with_stdin)?;
-    let mut encoder = codec::open(&file.codec)?;
-    let (config, http_settings) = (gateway_config(&file, &encoder)?, http_config(&file)?);
-    let (mut admin, keys) = (admin_config(&file)?, config.keys.clone());
-    admin.deployment = super::deployment::detect(&path, arguments.end_with_stdin);
-    let audit_log = open_audit_log(&file)?;
-    let tracer = open_tracer(&file)?;
-    let http = HttpConfig {
+    let mut encoder = codec::open(&gateway_file.codec)?;
+    let (config, http_settings) = (
+        gateway_config(&gateway_file, &encoder)?,
+        http_config(&gateway_file)?,
+    );
+    let (mut admin_settings, keys) = (admin_config(&gateway_file)?, config.keys.clone());
+    admin_settings.deployment = super::deployment::detect(&path, arguments.end_with_stdin);
+    let audit_log = open_audit_log(&gateway_file)?;
+    let tracer = open_tracer(&gateway_file)?;
+    let http_server_config = HttpConfig {
         audit: audit_log.clone(),
         tracer: tracer.clone(),
         ..http_settings
     };
-    let socket = ListenSocket::bind(&http).await?;
-    let mut console = console::config(&file, &http, &admin, socket.local_addr().port())?;
-    let monitoring = MonitoringEndpoints::open(&file, gateway_name(&file)).await?;
+    let socket = ListenSocket::bind(&http_server_config).await?;
+    let mut console_configs = console::config(
+        &gateway_file,
+        &http_server_config,
+        &admin_settings,
+        socket.local_addr().port(),
+    )?;
+    let monitoring = MonitoringEndpoints::open(&gateway_file, gateway_name(&gateway_file)).await?;
     let gateway = tokio::select! {
-        start_result = start(&file, config, &mut signals) => start_result?,
+        start_result = start(&gateway_file, config, &mut signals) => start_result?,
         () = socket.serve_not_ready(STARTING_MESSAGE) => None,
     };
     let Some(gateway) = gateway else {
         return Ok(());
     };
-    admin.commands = command_factory.map(|create_commands| {
-        create_commands(CommandHost {
+    admin_settings.commands = command_factory.map(|create_commands| {
+        create_commands(GatewayCommandContext {
             gateway: gateway.clone(),
-            name: gateway_name(&file),
+            name: gateway_name(&gateway_file),
             config_path: path.clone(),
-            cluster: file.cluster.clone(),
+            cluster: gateway_file.cluster.clone(),
             keys,
         })
     });
-    if let Some((_, console_admin)) = &mut console {
-        console_admin.commands.clone_from(&admin.commands);
+    if let Some((_, console_admin)) = &mut console_configs {
+        console_admin.commands.clone_from(&admin_settings.commands);
     }
     tokio::spawn(replicas::save_addresses_on_change(
         path,
-        file.cluster.id.clone(),
+        gateway_file.cluster.id.clone(),
         gateway.metadata().replicas(),
     ));
     encoder.calibrate(&gateway);
     gateway.keys().log_master_key_problems();
-    let listeners = open_listeners(&file, socket, http, &admin, &gateway).await;
+    let listeners = open_listeners(
+        &gateway_file,
+        socket,
+        http_server_config,
+        &admin_settings,
+        &gateway,
+    )
+    .await;
     let serve_result = match listeners {
         Ok(listeners) => {
             serve(
-                &file,
-                (listeners, console),
+                &gateway_file,
+                (listeners, console_configs),
                 &monitoring,
                 (&gateway, &audit_log, &tracer),
                 &encoder,
@@ -205,7 +220,7 @@ async fn open_listeners(
     gateway: &Gateway,
 ) -> Result<Listeners> {
     // Parse and cache the IAM users now, so that the first requests do not have to.
-    directory(&gateway.metadata().config());
+    iam_directory(&gateway.metadata().config());
     let audit_log = http.audit.clone();
     let request_counters = gateway.counters().requests.clone();
     let backend = Arc::new(gateway.clone());
@@ -222,7 +237,7 @@ async fn open_listeners(
                 RdmaConfig {
                     audit: audit_log,
                     request_counters,
-                    handle_counters: gateway.counters().handles.clone(),
+                    handle_counters: gateway.counters().object_handles.clone(),
                     ..config
                 },
             )
@@ -250,7 +265,7 @@ async fn serve(
     let import_task = gateway.start_imports();
     let event_delivery_task = gateway.deliver_events();
     let replication_task = gateway.start_replication();
-    let collect_counters = &|| {
+    let snapshot_all_counters = &|| {
         let counters = gateway
             .counters()
             .snapshot()
@@ -272,8 +287,8 @@ async fn serve(
         (wait_for_stop(), wait_for_stop(), wait_for_stop());
     let wait_for_shutdown = async {
         tokio::select! {
-            () = wait_for_drain(gateway, file.drain.0, signals) => {}
-            () = monitoring.run(gateway, collect_counters) => {}
+            () = wait_for_signal_and_drain(gateway, file.drain.0, signals) => {}
+            () = monitoring.run(gateway, snapshot_all_counters) => {}
         }
         let _ = stop_sender.send(true);
     };
@@ -302,7 +317,11 @@ async fn serve(
 /// Waits for a shutdown signal, and marks the gateway as draining. After SIGTERM, also waits for
 /// `drain_period`, so that load balancers can move traffic away. A second signal cuts that wait
 /// short.
-async fn wait_for_drain(gateway: &Gateway, drain_period: Duration, signals: &mut ShutdownSignals) {
+async fn wait_for_signal_and_drain(
+    gateway: &Gateway,
+    drain_period: Duration,
+    signals: &mut ShutdownSignals,
+) {
     let signal = signals.recv().await;
     gateway.start_draining();
     if signal == ShutdownKind::Immediate || drain_period.is_zero() {
@@ -394,7 +413,9 @@ pub(super) fn direct_read_settings(file: &GatewayFile) -> Result<DirectReadSetti
     let defaults = DirectReadSettings::default();
     let window_bytes = match file.direct_read_window {
         None => defaults.window_bytes,
-        Some(window) if window.0 == 0 || DIRECT_READ_WINDOWS.contains(&window.0) => window.0 as u32,
+        Some(window) if window.0 == 0 || DIRECT_READ_WINDOW_RANGE.contains(&window.0) => {
+            window.0 as u32
+        }
         Some(_) => bail!(
             "invalid direct_read_window: must be between 1MiB and 1GiB, or 0 to disable direct reads"
         ),
@@ -445,7 +466,7 @@ pub(super) fn rdma_config(file: &GatewayFile) -> Result<Option<RdmaConfig>> {
         memory_bytes: file
             .rdma_memory
             .as_usize()
-            .saturating_sub(token_memory_bytes(file)?),
+            .saturating_sub(rdma_token_memory_bytes(file)?),
         encryption: file.rdma_encryption,
         trusts_network: file.rdma_trusted_network,
         handle_limits: HandleLimits {
@@ -453,9 +474,9 @@ pub(super) fn rdma_config(file: &GatewayFile) -> Result<Option<RdmaConfig>> {
             pinned_bytes_per_user: file
                 .pinned_per_user
                 .map_or(defaults.pinned_bytes_per_user, |size| size.0),
-            loaded_bytes: file
+            one_sided_memory_bytes: file
                 .one_sided_memory
-                .map_or(defaults.loaded_bytes, |size| size.0),
+                .map_or(defaults.one_sided_memory_bytes, |size| size.0),
         },
         ..RdmaConfig::new(
             Fabric::Auto
@@ -467,7 +488,7 @@ pub(super) fn rdma_config(file: &GatewayFile) -> Result<Option<RdmaConfig>> {
 
 /// Returns the part of `rdma_memory` that is reserved for HTTP requests with an RDMA token
 /// (`x-amz-rdma-token`). Returns 0 if `rdma_listen` is not set or there is no RDMA device.
-fn token_memory_bytes(file: &GatewayFile) -> Result<usize> {
+fn rdma_token_memory_bytes(file: &GatewayFile) -> Result<usize> {
     let token_bytes = file.rdma_token_memory.as_usize();
     if file.rdma_listen.is_empty() || token_bytes == 0 || Provider::Verbs.check_available().is_err()
     {
@@ -484,11 +505,11 @@ fn token_memory_bytes(file: &GatewayFile) -> Result<usize> {
 
 /// Returns the configuration for RDMA transfers requested through HTTP headers. These transfers are
 /// disabled unless `rdma_listen` is set.
-fn token_config(file: &GatewayFile) -> Result<TokenConfig> {
+fn rdma_token_config(file: &GatewayFile) -> Result<TokenConfig> {
     if file.rdma_listen.is_empty() {
         return Ok(TokenConfig::default());
     }
-    token_memory_bytes(file)?;
+    rdma_token_memory_bytes(file)?;
     let endpoints = Fabric::Auto
         .listen_endpoints(&file.rdma_listen)
         .context("invalid rdma_listen")?;
@@ -522,7 +543,7 @@ fn token_config(file: &GatewayFile) -> Result<TokenConfig> {
 
 pub(super) fn http_config(file: &GatewayFile) -> Result<HttpConfig> {
     Ok(HttpConfig {
-        listen: cluster_listen_address(&file.listen).context("listen")?,
+        listen: listen_address_or_wildcard(&file.listen).context("listen")?,
         region: file.region.clone(),
         domain: file.domain.clone(),
         sigv2: parse_sigv2(&file.sigv2)?,
@@ -534,7 +555,7 @@ pub(super) fn http_config(file: &GatewayFile) -> Result<HttpConfig> {
             .map(ProxiesSection::to_proxies)
             .transpose()?
             .unwrap_or_default(),
-        rdma_tokens: token_config(file)?,
+        rdma_tokens: rdma_token_config(file)?,
         bucket_log_interval: validate_bucket_log_interval(file.bucket_logs_every)?,
         ..HttpConfig::default()
     })

@@ -10,11 +10,11 @@ use std::io::IsTerminal;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Applies the file's logging options, and reloads them on each SIGHUP.
-pub(super) fn reload_on_sighup<T: ProcessFile + LogOptions>(
+pub(super) fn apply_and_reload_on_sighup<T: ProcessFile + LogOptions>(
     arguments: &ProcessArguments,
     file: &T,
 ) -> Result<()> {
-    log::reconfigure(file.log_level(), file.log_format())?;
+    log::apply_log_options(file.log_level(), file.log_format())?;
     // If standard input is a terminal, install no handler: the process should exit on the SIGHUP
     // that it gets when the terminal closes.
     if std::io::stdin().is_terminal() {
@@ -24,7 +24,7 @@ pub(super) fn reload_on_sighup<T: ProcessFile + LogOptions>(
     tokio::spawn(async move {
         while sighup_signal.recv().await.is_some() {
             let reload_result = arguments.read_config_file::<T>().and_then(|(path, file)| {
-                log::reconfigure(file.log_level(), file.log_format())?;
+                log::apply_log_options(file.log_level(), file.log_format())?;
                 Ok((path, file.log_level().unwrap_or_default().to_owned()))
             });
             match reload_result {

@@ -3,10 +3,10 @@
 use super::readiness::{NotReadyReason, Readiness};
 use super::{
     ProcessArguments, announce_ready, caught_up, logging, raise_descriptor_limit, replicas,
-    shutdown_signal,
+    wait_for_shutdown_signal,
 };
 use crate::config::{self, Credentials, MetaFile};
-use crate::hosts::cluster_listen_address;
+use crate::hosts::listen_address_or_wildcard;
 use crate::joining::join_handler;
 use crate::mounts::require_mounted;
 use anyhow::{Context, Result, bail};
@@ -18,7 +18,7 @@ use tenfour_metadata::restore::is_vacant;
 use tenfour_metadata::{MetadataServer, MetadataServerConfig, count_object_metadata_groups};
 use tenfour_metadata_client::MetadataConfig;
 use tenfour_metadata_client::api::User;
-use tenfour_metadata_client::api::cluster::INDEX_GROUPS_MAX;
+use tenfour_metadata_client::api::cluster::METADATA_GROUPS_MAX;
 use tenfour_metadata_client::dir::create_private;
 use tenfour_types::HostPort;
 
@@ -29,16 +29,16 @@ const DESCRIPTORS_PER_GROUP: usize = 950;
 /// groups, those created by splits, and one spare group for a future split.
 pub fn required_descriptors(file: &MetaFile) -> usize {
     let group_count = count_object_metadata_groups(&file.dir).max(usize::from(file.index_groups));
-    (group_count + 1).min(usize::from(INDEX_GROUPS_MAX)) * DESCRIPTORS_PER_GROUP
+    (group_count + 1).min(usize::from(METADATA_GROUPS_MAX)) * DESCRIPTORS_PER_GROUP
 }
 
 /// Runs the replica until shutdown is requested, or its Raft core or store fails.
 pub async fn run(arguments: ProcessArguments) -> Result<()> {
     let (path, file) = arguments.read_config_file::<MetaFile>()?;
-    let (readiness, address) = (Readiness::new(), file.ready_listen.clone());
+    let (readiness, ready_address) = (Readiness::new(), file.ready_listen.clone());
     tokio::select! {
         biased;
-        Err(error) = readiness.serve(address.as_ref()) => Err(error),
+        Err(error) = readiness.serve(ready_address.as_ref()) => Err(error),
         result = run_replica(arguments, path, file, &readiness) => result,
     }
 }
@@ -49,7 +49,7 @@ async fn run_replica(
     mut file: MetaFile,
     readiness: &Readiness,
 ) -> Result<()> {
-    logging::reload_on_sighup(&arguments, &file)?;
+    logging::apply_and_reload_on_sighup(&arguments, &file)?;
     file.cluster.apply_to_process();
     raise_descriptor_limit(required_descriptors(&file));
     if is_vacant(&file.dir).unwrap_or(false) {
@@ -74,7 +74,7 @@ async fn run_replica(
         config.cluster_key.clone(),
         config.peers.values().cloned().collect(),
     );
-    let mut shutdown = pin!(shutdown_signal(arguments.end_with_stdin));
+    let mut shutdown = pin!(wait_for_shutdown_signal(arguments.end_with_stdin));
     // Startup may wait indefinitely for other replicas, so it must be interruptible.
     let server = tokio::select! {
         result = shutdown.as_mut() => return result,
@@ -84,7 +84,7 @@ async fn run_replica(
     let own_address = file.peers.get(&file.id.to_string()).unwrap_or(&file.listen);
     if let Some(replaced_id) = file.replaces {
         file.cluster.add_known_replicas(&path);
-        tokio::spawn(replicas::replace_with_retries(
+        tokio::spawn(replicas::replace_voter_with_retries(
             file.cluster.clone(),
             own_address.clone(),
             replaced_id,
@@ -93,8 +93,8 @@ async fn run_replica(
     let fatal_reason = tokio::select! {
         result = shutdown => { result?; None }
         reason = server.wait_for_fatal_error() => Some(reason),
-        never = replicas::record_addresses_from_server(&server, &path, &file.cluster.id) => match never {},
-        never = caught_up::monitor(&client_config, own_address, readiness), if file.ready_listen.is_some() => match never {},
+        never = replicas::save_addresses_on_membership_change(&server, &path, &file.cluster.id) => match never {},
+        never = caught_up::monitor_catch_up(&client_config, own_address, readiness), if file.ready_listen.is_some() => match never {},
     };
     readiness.set(Err(NotReadyReason::Stopping));
     server.shutdown().await;
@@ -151,7 +151,7 @@ pub(super) fn server_config(file: &MetaFile, may_bootstrap: bool) -> Result<Meta
         .transpose()?;
     let peers = parse_peers(file)?;
     let (cluster_id, cluster_key) = (file.cluster.cluster_id()?, file.cluster.cluster_key()?);
-    let listen_address = cluster_listen_address(&file.listen).context("listen")?;
+    let listen_address = listen_address_or_wildcard(&file.listen).context("listen")?;
     Ok(MetadataServerConfig {
         index_group_count: file.index_groups,
         bootstrap: file.bootstrap,
@@ -225,12 +225,12 @@ mod tests {
         std::fs::create_dir(file.dir.join("log")).unwrap();
         assert_eq!(required_descriptors(&file), 8 * DESCRIPTORS_PER_GROUP);
         let max_groups_file = MetaFile {
-            index_groups: INDEX_GROUPS_MAX,
+            index_groups: METADATA_GROUPS_MAX,
             ..file
         };
         assert_eq!(
             required_descriptors(&max_groups_file),
-            usize::from(INDEX_GROUPS_MAX) * DESCRIPTORS_PER_GROUP
+            usize::from(METADATA_GROUPS_MAX) * DESCRIPTORS_PER_GROUP
         );
     }
 

@@ -175,7 +175,7 @@ impl ShutdownSignals {
 }
 
 /// Resolves on SIGINT or SIGTERM, or when the supervisor closes standard input.
-pub async fn shutdown_signal(end_with_stdin: bool) -> Result<()> {
+pub async fn wait_for_shutdown_signal(end_with_stdin: bool) -> Result<()> {
     ShutdownSignals::listen(end_with_stdin)?.recv().await;
     Ok(())
 }

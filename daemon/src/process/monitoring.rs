@@ -5,7 +5,7 @@ use super::counter_socket::{self, CounterSocket};
 use crate::config::GatewayFile;
 use crate::hosts::listen_address;
 use crate::metrics::{self, MetricsPage};
-use crate::report::counters::{Counters, metrics_socket_path};
+use crate::report::counters::{Counters, request_metrics_socket_path};
 use anyhow::{Context, Result};
 use serde::Serialize;
 use std::future::pending;
@@ -14,7 +14,7 @@ use tokio::net::TcpListener;
 
 /// A gateway's metrics listeners.
 pub(super) struct MonitoringEndpoints {
-    name: String,
+    gateway_label: String,
     max_buckets: usize,
     counters_socket: Option<CounterSocket>,
     request_metrics_socket: Option<CounterSocket>,
@@ -32,11 +32,11 @@ impl MonitoringEndpoints {
             None => None,
         };
         Ok(Self {
-            name: gateway_name,
+            gateway_label: gateway_name,
             max_buckets: file.metrics_buckets,
             counters_socket: counters_path.map(CounterSocket::open).transpose()?,
             request_metrics_socket: counters_path
-                .map(|path| CounterSocket::open(&metrics_socket_path(path)))
+                .map(|path| CounterSocket::open(&request_metrics_socket_path(path)))
                 .transpose()?,
             metrics_listener,
         })
@@ -49,8 +49,8 @@ impl MonitoringEndpoints {
         let request_metrics = || request_counters.metrics();
         let build_page = async || {
             let mut page = MetricsPage::default();
-            page.add_gateway_counters(&[(self.name.clone(), snapshot_counters())]);
-            page.add_requests(&[(self.name.clone(), request_metrics())]);
+            page.add_gateway_counters(&[(self.gateway_label.clone(), snapshot_counters())]);
+            page.add_request_metrics(&[(self.gateway_label.clone(), request_metrics())]);
             page
         };
         let serve_page = async {

@@ -9,7 +9,8 @@ use super::removed::{NodeRemovedError, was_removed};
 use super::unconfigured_disks::{UnconfiguredDisks, configured_disk_ids};
 use super::waiting::{connect_when_ready, retry_until_response};
 use super::{
-    ProcessArguments, announce_ready, logging, raise_descriptor_limit, replicas, shutdown_signal,
+    ProcessArguments, announce_ready, logging, raise_descriptor_limit, replicas,
+    wait_for_shutdown_signal,
 };
 use crate::config::NodeFile;
 use crate::connect::{READY_TIMEOUT, connect_with_scope_and_retry};
@@ -73,12 +74,12 @@ async fn run_node(
     readiness: &Readiness,
 ) -> Result<()> {
     readiness.set(Err(NotReadyReason::WaitingForMetadata));
-    logging::reload_on_sighup(&arguments, &file)?;
+    logging::apply_and_reload_on_sighup(&arguments, &file)?;
     file.cluster.add_known_replicas(&config_path);
     file.cluster.apply_to_process();
     raise_descriptor_limit(required_descriptors(&file));
     let id = NodeId(file.id);
-    let mut shutdown = pin!(shutdown_signal(arguments.end_with_stdin));
+    let mut shutdown = pin!(wait_for_shutdown_signal(arguments.end_with_stdin));
     let connect = async || {
         connect_with_scope_and_retry(
             &file.cluster,
@@ -138,7 +139,7 @@ async fn run_node(
 enum StopReason {
     Shutdown,
     MarkedOut,
-    /// None of the node's disks is available. The caller must start the node again; `start` then
+    /// None of the node's disks is available. The caller must start the node again; `open_disks_and_register` then
     /// waits for a disk if none has appeared.
     NoDiskAvailable,
 }
@@ -154,7 +155,7 @@ async fn serve(
     readiness.set(Err(NotReadyReason::OpeningDisks));
     let started_node = tokio::select! {
         shutdown_result = shutdown.as_mut() => return shutdown_result.map(|()| StopReason::Shutdown),
-        result = start(file, metadata, map) => result?,
+        result = open_disks_and_register(file, metadata, map) => result?,
     };
     let Some(mut running_node) = started_node else {
         return Ok(StopReason::NoDiskAvailable);
@@ -188,7 +189,7 @@ struct RunningNode<'a> {
 
 /// Opens the disks and registers the node. If no disk is present, waits until one appears or the
 /// node is marked out, and returns `None`.
-async fn start<'a>(
+async fn open_disks_and_register<'a>(
     file: &'a NodeFile,
     metadata: &Metadata,
     map: &Arc<ClusterMap>,
@@ -205,7 +206,7 @@ async fn start<'a>(
         .iter()
         .filter(|disk_config| disk_config.may_create)
     {
-        tenfour_metadata_client::dir::create(&disk.dir)
+        tenfour_metadata_client::dir::create_durably(&disk.dir)
             .context("failed to create the directory of a new disk")?;
     }
     let (id, epoch) = (NodeId(file.id), map.epoch);
@@ -244,7 +245,7 @@ async fn start<'a>(
             .await?;
         anyhow::Ok(Some((node, registration)))
     };
-    if let Some((node, registration)) = heartbeat_until(
+    if let Some((node, registration)) = heartbeat_while_running(
         OPENING_HEARTBEAT_DELAY.scaled(),
         send_heartbeat,
         open_and_register,
@@ -277,7 +278,7 @@ fn should_wait_for_disks(error: &StartError, file: &NodeFile) -> bool {
 
 /// Sends heartbeats, starting after `initial_delay`, until `work` completes. Opening large disks
 /// can take so long that the node would otherwise be marked out.
-async fn heartbeat_until<T, B: Future>(
+async fn heartbeat_while_running<T, B: Future>(
     initial_delay: Duration,
     send_heartbeat: impl Fn() -> B,
     work: impl Future<Output = T>,
@@ -401,7 +402,7 @@ fn node_config(
 
 /// Returns the endpoints of the shard service.
 pub(super) fn listen_endpoints(file: &NodeFile) -> Result<Vec<ListenEndpoint>> {
-    advertised_endpoints(file.fabric.parse()?, &file.listen, "listen", "gateways")
+    parse_listen_option(file.fabric.parse()?, &file.listen, "listen", "gateways")
 }
 
 /// Returns the endpoints at which clients receive direct reads.
@@ -409,7 +410,7 @@ pub(super) fn client_listen_endpoints(file: &NodeFile) -> Result<Vec<ListenEndpo
     if file.client_listen.is_empty() {
         return Ok(Vec::new());
     }
-    advertised_endpoints(
+    parse_listen_option(
         Fabric::Auto,
         &file.client_listen,
         "client_listen",
@@ -428,25 +429,25 @@ pub(super) fn client_dc_bytes(file: &NodeFile) -> Result<usize> {
     Ok(bytes)
 }
 
-/// Expands `addresses`, the value of the configuration option `option`, into listen endpoints.
+/// Expands `addresses`, the value of the configuration option `option_name`, into listen endpoints.
 /// Wildcard addresses are rejected, because the endpoints are advertised for others to connect to.
-/// `peers` names those others in the error message.
-fn advertised_endpoints(
+/// `peer_description` names those others in the error message.
+fn parse_listen_option(
     fabric: Fabric,
     addresses: &[String],
-    option: &str,
-    peers: &str,
+    option_name: &str,
+    peer_description: &str,
 ) -> Result<Vec<ListenEndpoint>> {
     let endpoints = fabric
         .listen_endpoints(addresses)
-        .with_context(|| format!("invalid `{option}` option"))?;
+        .with_context(|| format!("invalid `{option_name}` option"))?;
     for ListenEndpoint { endpoint, .. } in &endpoints {
         if endpoint
             .ip()
             .is_some_and(|address| address.is_unspecified())
         {
             bail!(
-                "invalid `{option}` option: {endpoint} is a wildcard address; specify the address that {peers} \
+                "invalid `{option_name}` option: {endpoint} is a wildcard address; specify the address that {peer_description} \
                  should connect to"
             );
         }
@@ -507,7 +508,7 @@ async fn heartbeat_loop(
                 // the disk came into use.
                 reject_reinitialized_metadata(node.find_disk_unknown_to_metadata(metadata).await.unwrap_or(None))?;
             }
-            error = node.all_disks_failed() => match should_wait_for_disks(&error, file) {
+            error = node.wait_until_all_disks_failed() => match should_wait_for_disks(&error, file) {
                 true => return Ok(StopReason::NoDiskAvailable),
                 false => return Err(error).context("the node cannot continue"),
             },
@@ -546,7 +547,8 @@ async fn heartbeat_loop(
                 );
             }
             lost_disks.extend(
-                unconfigured_disks.lost_disks(&map, &configured_disk_ids(disks, node, &map)),
+                unconfigured_disks
+                    .update_and_list_lost(&map, &configured_disk_ids(disks, node, &map)),
             );
         }
         node.set_map(&map);
@@ -566,7 +568,7 @@ async fn heartbeat_loop(
             gc: gc_progress,
             scrub: scrub_progress,
             // The first feature level (`Level::FIRST`) does not support this field.
-            is_opening: node.is_opening() && metadata.level() > Level::FIRST,
+            is_opening: node.is_waiting_for_first_disk() && metadata.level() > Level::FIRST,
             disks: node
                 .disk_statuses()
                 .into_iter()
@@ -583,7 +585,7 @@ async fn heartbeat_loop(
         match metadata.heartbeat(heartbeat).await {
             Err(error) => {
                 if let Some(suppressed_count) =
-                    log_limiter.admit(&error.to_string(), Instant::now().into_std())
+                    log_limiter.should_log(&error.to_string(), Instant::now().into_std())
                 {
                     tracing::warn!(%error, suppressed = suppressed_count, "failed to send a heartbeat");
                 }
@@ -627,7 +629,7 @@ mod tests {
                 second_heartbeat_sent.notify_one();
             }
         };
-        heartbeat_until(
+        heartbeat_while_running(
             initial_delay,
             send_heartbeat,
             second_heartbeat_sent.notified(),

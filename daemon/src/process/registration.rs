@@ -50,7 +50,7 @@ impl Registration {
             && disks_to_register
                 .iter()
                 .all(|disk| self.disk_ids.contains(&disk.id));
-        if is_up_to_date || node.is_opening() {
+        if is_up_to_date || node.is_waiting_for_first_disk() {
             return Ok(());
         }
         let command = ClusterCommand::RegisterNode {

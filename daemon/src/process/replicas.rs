@@ -39,7 +39,7 @@ pub(super) async fn save_addresses_on_change(
 
 /// Saves the replicas' addresses whenever they change, according to `server`'s own view of the Raft
 /// membership.
-pub(super) async fn record_addresses_from_server(
+pub(super) async fn save_addresses_on_membership_change(
     server: &MetadataServer,
     config_path: &Path,
     cluster_id: &str,
@@ -69,7 +69,7 @@ async fn save_addresses(config_path: &Path, cluster_id: &str, replicas: Vec<Host
 
 /// Makes this process's replica, at `address`, a voter in place of `old_replica_id`, retrying until
 /// that succeeds. Does nothing if the old replica is no longer a member of any group.
-pub(super) async fn replace_with_retries(
+pub(super) async fn replace_voter_with_retries(
     cluster: ClusterSection,
     address: HostPort,
     old_replica_id: u64,
@@ -77,7 +77,7 @@ pub(super) async fn replace_with_retries(
     let mut log_limiter = LogLimiter::default();
     while let Err(error) = replace_voter(&cluster, &address, old_replica_id).await {
         let reason = format!("{error:#}");
-        if let Some(suppressed_count) = log_limiter.admit(&reason, Instant::now().into_std()) {
+        if let Some(suppressed_count) = log_limiter.should_log(&reason, Instant::now().into_std()) {
             tracing::warn!(
                 suppressed = suppressed_count,
                 "failed to replace replica {old_replica_id} as a voter; will retry: {reason}"

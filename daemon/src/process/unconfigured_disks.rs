@@ -60,7 +60,7 @@ impl UnconfiguredDisks {
 
     /// Updates the set of unconfigured disks, and returns those whose timeout has expired. `map`
     /// must include the node's current registration.
-    pub fn lost_disks(
+    pub fn update_and_list_lost(
         &mut self,
         map: &ClusterMap,
         configured_ids: &BTreeSet<DiskId>,
@@ -124,14 +124,14 @@ impl UnconfiguredDisks {
 mod tests {
     use super::*;
     use crate::config::DiskSection;
-    use tenfour_node::store::SUPERBLOCK;
+    use tenfour_node::store::SUPERBLOCK_FILE_NAME;
     use tenfour_node::{DiskConfig, NodeConfig};
     use tenfour_rdma::{ClusterKey, Endpoint};
     use tenfour_report::units::ByteSize;
     use tenfour_types::ClusterId;
 
     #[test]
-    fn old_id_of_renumbered_disk_is_lost_after_timeout() {
+    fn unconfigured_disk_is_unhealthy_immediately_and_lost_after_timeout() {
         let make_disk = |node, state| Disk {
             node: NodeId(node),
             weight: 1,
@@ -148,7 +148,7 @@ mod tests {
         };
         let configured_ids = BTreeSet::from([DiskId(15)]);
         let mut tracker = UnconfiguredDisks::new(NodeId(1), Duration::from_secs(3600));
-        assert_eq!(tracker.lost_disks(&map, &configured_ids), []);
+        assert_eq!(tracker.update_and_list_lost(&map, &configured_ids), []);
         let statuses: Vec<_> = tracker
             .statuses()
             .map(|status| (status.disk, status.healthy))
@@ -159,13 +159,14 @@ mod tests {
             "the unconfigured disk should be reported as unhealthy immediately"
         );
         assert_eq!(
-            UnconfiguredDisks::new(NodeId(1), Duration::ZERO).lost_disks(&map, &configured_ids),
+            UnconfiguredDisks::new(NodeId(1), Duration::ZERO)
+                .update_and_list_lost(&map, &configured_ids),
             [DiskId(1)]
         );
         let all_ids = map.disks.keys().copied().collect();
         assert_eq!(
             (
-                tracker.lost_disks(&map, &all_ids),
+                tracker.update_and_list_lost(&map, &all_ids),
                 tracker.statuses().count()
             ),
             (vec![], 0),
@@ -191,7 +192,7 @@ mod tests {
             disk_config(1, "unread", false),
             disk_config(2, "good", true),
         ];
-        std::fs::create_dir_all(config.disks[0].dir.join(SUPERBLOCK)).unwrap();
+        std::fs::create_dir_all(config.disks[0].dir.join(SUPERBLOCK_FILE_NAME)).unwrap();
         std::fs::create_dir(&config.disks[1].dir).unwrap();
         let node = Node::start(config).await.unwrap();
         let assigned_disk = Disk {
@@ -222,7 +223,8 @@ mod tests {
             }];
             let covered_ids = configured_disk_ids(&disks, &node, &map);
             assert_eq!(
-                UnconfiguredDisks::new(NodeId(1), Duration::ZERO).lost_disks(&map, &covered_ids),
+                UnconfiguredDisks::new(NodeId(1), Duration::ZERO)
+                    .update_and_list_lost(&map, &covered_ids),
                 expected_lost_disks
             );
         }

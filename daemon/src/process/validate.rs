@@ -16,7 +16,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use tenfour_api_rdma::CLIENT_MEMORY_BYTES_MIN;
 use tenfour_gateway::POOL_BYTES_MIN;
-use tenfour_metadata_client::api::cluster::INDEX_GROUPS_MAX;
+use tenfour_metadata_client::api::cluster::METADATA_GROUPS_MAX;
 use tenfour_node::STAGING_BYTES_MIN;
 use tenfour_node::config::{CLIENT_BYTES_MIN, REPAIR_BYTES_MIN};
 use tenfour_node::disk::BLOCK_BYTES;
@@ -112,7 +112,7 @@ fn require_short_socket_paths(option_name: &str, addresses: &[String]) -> Result
 /// process may already be running and using them.
 fn require_local_addresses(addresses: &[HostPort]) -> Result<()> {
     for address in addresses {
-        let ip = crate::hosts::cluster_listen_address(address)?.ip();
+        let ip = crate::hosts::listen_address_or_wildcard(address)?.ip();
         std::net::UdpSocket::bind(SocketAddr::new(ip, 0))
             .with_context(|| format!("{address} is not an address of this machine"))?;
     }
@@ -131,8 +131,8 @@ impl Validate for MetaFile {
             self.id
         );
         ensure!(
-            (1..=INDEX_GROUPS_MAX).contains(&self.index_groups),
-            "`index_groups` must be between 1 and {INDEX_GROUPS_MAX}"
+            (1..=METADATA_GROUPS_MAX).contains(&self.index_groups),
+            "`index_groups` must be between 1 and {METADATA_GROUPS_MAX}"
         );
         Ok(())
     }
@@ -220,7 +220,9 @@ impl Validate for NodeFile {
         node::listen_endpoints(self)?;
         node::client_listen_endpoints(self)?;
         node::client_dc_bytes(self)?;
-        self.disks.iter().try_for_each(disks::check_new_disk)?;
+        self.disks
+            .iter()
+            .try_for_each(disks::check_new_disk_is_mounted)?;
         require_local_addresses(&self.tcp_listeners())
     }
 

@@ -27,7 +27,7 @@ pub async fn connect_when_ready(connect: impl AsyncFn() -> Result<Metadata>) -> 
             Err(error) if is_transient(&error) => {
                 let reason = format!("{error:#}");
                 if let Some(suppressed_count) =
-                    log_limiter.admit(&reason, Instant::now().into_std())
+                    log_limiter.should_log(&reason, Instant::now().into_std())
                 {
                     tracing::warn!(
                         suppressed = suppressed_count,
@@ -54,7 +54,7 @@ pub(super) async fn retry_until_response<T, A: Future<Output = Result<T, Metadat
         match send_request().await {
             Err(error) if error.is_retryable() => {
                 if let Some(suppressed_count) =
-                    log_limiter.admit(&error.to_string(), Instant::now().into_std())
+                    log_limiter.should_log(&error.to_string(), Instant::now().into_std())
                 {
                     tracing::warn!(
                         %error,

@@ -50,7 +50,7 @@ pub(super) async fn serve_backups_until<T>(
             Err(error) => {
                 let reason = format!("{error:#}");
                 if let Some(suppressed_count) =
-                    log_limiter.admit(&reason, Instant::now().into_std())
+                    log_limiter.should_log(&reason, Instant::now().into_std())
                 {
                     tracing::warn!(
                         suppressed = suppressed_count,
@@ -66,10 +66,10 @@ pub(super) async fn serve_backups_until<T>(
 /// superblock, which is safe because no shards are written in this mode. Returns `None` if there
 /// are no disks, as on a new host.
 async fn start_backup_only_node(
-    file: &NodeFile,
+    node_config: &NodeFile,
     listen_endpoints: &[ListenEndpoint],
 ) -> Result<Option<Node>> {
-    let (cluster_id, node_id) = (file.cluster.cluster_id()?, NodeId(file.id));
+    let (cluster_id, node_id) = (node_config.cluster.cluster_id()?, NodeId(node_config.id));
     let disk_config = |section: &DiskSection| {
         let superblock = read_superblock_in(&section.dir).ok().flatten();
         let superblock = superblock
@@ -82,7 +82,7 @@ async fn start_backup_only_node(
             may_create: false,
         })
     };
-    let disks: Vec<DiskConfig> = file.disks.iter().filter_map(disk_config).collect();
+    let disks: Vec<DiskConfig> = node_config.disks.iter().filter_map(disk_config).collect();
     if disks.is_empty() {
         return Ok(None);
     }
@@ -90,10 +90,10 @@ async fn start_backup_only_node(
         fabric: listen_endpoints.to_vec(),
         disks,
         staging_bytes: STAGING_BYTES_MIN,
-        segment_bytes: u32::try_from(file.segment.0)
+        segment_bytes: u32::try_from(node_config.segment.0)
             .context("the `segment` option must be less than 4GiB")?,
         backups_only: true,
-        ..NodeConfig::new(cluster_id, file.cluster.cluster_key()?, node_id)
+        ..NodeConfig::new(cluster_id, node_config.cluster.cluster_key()?, node_id)
     };
     Ok(Some(Node::start(config).await?))
 }

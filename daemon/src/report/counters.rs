@@ -39,25 +39,25 @@ pub async fn read_per_gateway(sockets: &[PathBuf]) -> Vec<(String, Counters)> {
 
 /// Returns the request metrics of each gateway that responds. `sockets` holds the counters sockets,
 /// from which the request metrics sockets are derived.
-pub async fn request_metrics<T: DeserializeOwned>(sockets: &[PathBuf]) -> Vec<(String, T)> {
+pub async fn read_request_metrics<T: DeserializeOwned>(sockets: &[PathBuf]) -> Vec<(String, T)> {
     read_all(
         sockets
             .iter()
-            .map(|path| metrics_socket_path(path))
+            .map(|path| request_metrics_socket_path(path))
             .collect(),
     )
     .await
 }
 
 /// Returns the path of a gateway's request metrics socket, next to its counters socket.
-pub fn metrics_socket_path(counters_socket: &Path) -> PathBuf {
+pub fn request_metrics_socket_path(counters_socket: &Path) -> PathBuf {
     counters_socket.with_extension("figures")
 }
 
 async fn read_all<T: DeserializeOwned>(sockets: Vec<PathBuf>) -> Vec<(String, T)> {
     let mut responses = Vec::new();
     for path in &sockets {
-        match read(path).await {
+        match read_json_from_socket(path).await {
             Ok(response) => {
                 let name = path
                     .file_stem()
@@ -72,7 +72,7 @@ async fn read_all<T: DeserializeOwned>(sockets: Vec<PathBuf>) -> Vec<(String, T)
     responses
 }
 
-async fn read<T: DeserializeOwned>(path: &Path) -> Result<T> {
+async fn read_json_from_socket<T: DeserializeOwned>(path: &Path) -> Result<T> {
     let read_future = async {
         let mut json = Vec::new();
         UnixStream::connect(path)
@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stage_usage_is_the_difference_between_two_readings() {
+    fn stage_usage_is_the_difference_between_two_snapshots() {
         let old_counters = Counters::from([
             ("encode_times".to_owned(), 1),
             ("encode_busy_nanos".to_owned(), 1_000),

@@ -5,12 +5,12 @@ use tenfour_kms::key_id_from_name;
 use tenfour_kms::keyring::{DEFAULT_KEY_ID, KeyState, Keyring, KeyringKey};
 use tenfour_kms::master::MasterKeys;
 use tenfour_metadata_client::api::{Bucket, Config};
-use tenfour_ops::encryption::bucket_default::Rule;
+use tenfour_ops::encryption::bucket_default::DefaultEncryptionRule;
 
 /// Returns the names of the buckets whose default encryption uses the key `key_id`.
 pub fn buckets_using_key(config: &Config, key_id: &str) -> Vec<String> {
     let uses_key = |bucket: &&Bucket| {
-        let rule = Rule::from_settings(&config.bucket_settings(bucket.id));
+        let rule = DefaultEncryptionRule::from_settings(&config.bucket_settings(bucket.id));
         rule.is_some_and(|rule| {
             rule.key_id
                 .as_deref()
@@ -29,7 +29,7 @@ pub fn buckets_using_key(config: &Config, key_id: &str) -> Vec<String> {
 /// Returns the lines about encryption keys for `tenfour status`. The result is empty if the cluster
 /// has no keys and no gateway has a missing or wrong master key. `counters` are the gateways'
 /// summed counters.
-pub fn to_text(config: &Config, counters: Option<&Counters>) -> Vec<String> {
+pub fn key_status_lines(config: &Config, counters: Option<&Counters>) -> Vec<String> {
     let keyring = Keyring::from_config(config);
     let (key_count, pending_deletion_count) = (
         keyring.keys().count(),
@@ -73,19 +73,22 @@ pub fn to_text(config: &Config, counters: Option<&Counters>) -> Vec<String> {
 }
 
 /// Describes the encryption keys restored from a backup: which master key wraps them and, if
-/// `available_keys` is given, whether that master key is among them. Returns `None` if there are no
+/// `available_master_keys` is given, whether that master key is among them. Returns `None` if there are no
 /// keys.
-pub fn describe_restored(config: &Config, available_keys: Option<&MasterKeys>) -> Option<String> {
+pub fn describe_restored(
+    config: &Config,
+    available_master_keys: Option<&MasterKeys>,
+) -> Option<String> {
     let keyring = Keyring::from_config(config);
     let key_count = keyring.keys().count();
     let master_key_ids = keyring.master_key_names();
-    let missing_master_key_count = available_keys.map(|keys| {
+    let missing_master_key_count = available_master_keys.map(|keys| {
         master_key_ids
             .iter()
             .filter(|name| keys.find(name).is_none())
             .count()
     });
-    let required_key_names = master_key_ids
+    let required_master_key_ids = master_key_ids
         .iter()
         .copied()
         .collect::<Vec<_>>()
@@ -96,11 +99,11 @@ pub fn describe_restored(config: &Config, available_keys: Option<&MasterKeys>) -
             format!("restored {key_count} encryption keys; the master key can unwrap them")
         }
         (_, None) => format!(
-            "restored {key_count} encryption keys, wrapped by the master key {required_key_names}: without it, \
+            "restored {key_count} encryption keys, wrapped by the master key {required_master_key_ids}: without it, \
              gateways cannot read the objects encrypted with these keys"
         ),
         (_, Some(_)) => format!(
-            "restored {key_count} encryption keys, but THE MASTER KEY {required_key_names} IS MISSING. That master key is needed to \
+            "restored {key_count} encryption keys, but THE MASTER KEY {required_master_key_ids} IS MISSING. That master key is needed to \
              unwrap them: install your copy of it before you start the cluster. Without it, \
              objects encrypted with these keys can never be read; other objects are unaffected"
         ),
@@ -130,10 +133,10 @@ mod tests {
             ..Config::default()
         };
         let make_counters = |name: &str| Counters::from([(name.to_owned(), 2)]);
-        assert!(to_text(&Config::default(), Some(&make_counters("puts"))).is_empty());
+        assert!(key_status_lines(&Config::default(), Some(&make_counters("puts"))).is_empty());
         let expected = "encryption keys: 1, wrapped by the master key 0a1b; 1 pending deletion";
-        assert_eq!(to_text(&config, None), [expected]);
-        let lines = to_text(&config, Some(&make_counters("master_key_wrong")));
+        assert_eq!(key_status_lines(&config, None), [expected]);
+        let lines = key_status_lines(&config, Some(&make_counters("master_key_wrong")));
         assert!(
             lines[1].starts_with("gateways with the wrong master key: 2;"),
             "{lines:?}"

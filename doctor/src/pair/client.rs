@@ -3,7 +3,7 @@
 use super::datagrams::{interface_mtu, outgoing_interface, probe_path_mtu};
 use super::server::now_micros;
 use super::session::{DoctorSession, PeerInfo, Side, TestPort, TimeRequest};
-use super::{PORT, ROCE_PORT, cluster_key};
+use super::{DEFAULT_PORT, ROCE_PORT, cluster_key};
 use crate::finding::Finding;
 use crate::link::MTU_MIN;
 use crate::roles::HostConfig;
@@ -85,7 +85,7 @@ pub async fn check(root: &HostRoot, host_config: &HostConfig, peer: &str) -> Res
             peer_info
                 .test_ports
                 .iter()
-                .map(|test_port| check_port(test_port, peer_address.ip())),
+                .map(|test_port| check_tcp_port_reachable(test_port, peer_address.ip())),
         )
         .await,
     );
@@ -95,9 +95,11 @@ pub async fn check(root: &HostRoot, host_config: &HostConfig, peer: &str) -> Res
 /// Parses `host` or `host:port`. The port defaults to `PORT`.
 fn parse_address(text: &str) -> Result<HostPort> {
     if let Ok(ip) = text.trim_matches(['[', ']']).parse::<IpAddr>() {
-        return Ok(HostPort::Ip(SocketAddr::new(ip, PORT)));
+        return Ok(HostPort::Ip(SocketAddr::new(ip, DEFAULT_PORT)));
     }
-    Ok(text.parse().or_else(|_| format!("{text}:{PORT}").parse())?)
+    Ok(text
+        .parse()
+        .or_else(|_| format!("{text}:{DEFAULT_PORT}").parse())?)
 }
 
 async fn check_latency_and_clock_skew(
@@ -291,7 +293,10 @@ async fn check_roce_port(
     )
 }
 
-async fn check_port(TestPort { role, address }: &TestPort, peer_ip: IpAddr) -> Finding {
+async fn check_tcp_port_reachable(
+    TestPort { role, address }: &TestPort,
+    peer_ip: IpAddr,
+) -> Finding {
     let connect_result = timeout(PORT_PROBE_TIMEOUT.scaled(), TcpStream::connect(address)).await;
     let reason = match connect_result {
         Ok(Ok(_)) => return Finding::ok(TOPIC, format!("the {role} at {address} is reachable")),

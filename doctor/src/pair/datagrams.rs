@@ -165,13 +165,13 @@ mod tests {
     /// MTU than hosts.
     #[tokio::test]
     async fn path_mtu_is_detected() {
-        let lossy_socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-        let address = lossy_socket.local_addr().unwrap();
+        let small_mtu_echo_socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let address = small_mtu_echo_socket.local_addr().unwrap();
         tokio::spawn(async move {
             let mut datagram = vec![0; PACKET_BYTES_MAX];
-            while let Ok((len, source)) = lossy_socket.recv_from(&mut datagram).await {
+            while let Ok((len, source)) = small_mtu_echo_socket.recv_from(&mut datagram).await {
                 if len + HEADER_BYTES_V4 <= 1500 {
-                    lossy_socket
+                    small_mtu_echo_socket
                         .send_to(&datagram[..len], source)
                         .await
                         .unwrap();

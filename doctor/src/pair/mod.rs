@@ -15,7 +15,7 @@ use tenfour_rdma::ClusterKey;
 
 /// Default address of `--serve`, for both TCP and UDP.
 pub const DEFAULT_LISTEN: &str = "0.0.0.0:9301";
-const PORT: u16 = 9301;
+const DEFAULT_PORT: u16 = 9301;
 /// UDP destination port of RoCE v2.
 const ROCE_PORT: u16 = 4791;
 

@@ -13,7 +13,7 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, SystemTime};
 use tenfour_daemon::log::{notice, report_error};
-use tenfour_daemon::process::shutdown_signal;
+use tenfour_daemon::process::wait_for_shutdown_signal;
 use tenfour_rdma::ClusterKey;
 use tenfour_types::{HostPort, Scaled};
 use tokio::net::{TcpListener, TcpStream};
@@ -36,7 +36,7 @@ pub async fn serve(root: &HostRoot, host_config: &HostConfig, address: SocketAdd
     ));
     tokio::select! {
         result = accept_loop(root, host_config, &key, &listener) => result,
-        result = shutdown_signal(false) => result,
+        result = wait_for_shutdown_signal(false) => result,
     }
 }
 
@@ -94,7 +94,7 @@ async fn serve_peer(
         echo_socket.with_context(|| format!("failed to bind UDP port {}", local_address.port()))?;
     // Echo on the RoCE port only if this host has no RDMA device, since a device would consume
     // those packets.
-    let roce_socket = match devices::ports(root).is_empty() {
+    let roce_socket = match devices::list_rdma_ports(root).is_empty() {
         true => bind_no_fragment(SocketAddr::new(local_ip, ROCE_PORT))
             .await
             .ok(),

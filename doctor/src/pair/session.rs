@@ -63,7 +63,7 @@ pub struct DoctorSession {
     stream: TcpStream,
     sealer: Sealer,
     opener: Opener,
-    buffer: Vec<u8>,
+    received_plaintext: Vec<u8>,
 }
 
 impl DoctorSession {
@@ -86,7 +86,7 @@ impl DoctorSession {
             stream,
             sealer,
             opener,
-            buffer: Vec::new(),
+            received_plaintext: Vec::new(),
         })
     }
 
@@ -101,13 +101,17 @@ impl DoctorSession {
     pub async fn receive<T: DeserializeOwned>(&mut self) -> Result<Option<T>> {
         let mut chunk = [0; 4096];
         loop {
-            if let Some(newline_index) = self.buffer.iter().position(|byte| *byte == b'\n') {
-                let line: Vec<u8> = self.buffer.drain(..=newline_index).collect();
+            if let Some(newline_index) = self
+                .received_plaintext
+                .iter()
+                .position(|byte| *byte == b'\n')
+            {
+                let line: Vec<u8> = self.received_plaintext.drain(..=newline_index).collect();
                 return Ok(Some(serde_json::from_slice(&line).context(
                     "failed to parse the peer's message: the peer may be running a different version of tenfour",
                 )?));
             }
-            if self.buffer.len() > LINE_BYTES_MAX {
+            if self.received_plaintext.len() > LINE_BYTES_MAX {
                 bail!("the peer's message exceeds the maximum length");
             }
             let stream = &self.stream;
@@ -117,7 +121,7 @@ impl DoctorSession {
             {
                 Ok(0) => return Ok(None),
                 Ok(bytes_read) => self
-                    .buffer
+                    .received_plaintext
                     .extend_from_slice(chunk.get(..bytes_read).unwrap_or_default()),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
                     self.stream.readable().await?;

@@ -41,7 +41,7 @@ pub(super) fn baselines(options: &Options) -> Result<Vec<Box<dyn Candidate>>, Be
             candidates.push(Box::new(MemoryBandwidthBaseline {
                 traffic_generator,
                 non_temporal,
-                plan: plan(Operation::Reconstruct1),
+                reconstruct1_plan: plan(Operation::Reconstruct1),
             }));
         }
     }
@@ -167,7 +167,7 @@ impl Candidate for IsaLCandidate {
 struct MemoryBandwidthBaseline {
     traffic_generator: crate::kernel::baselines::TrafficGenerator,
     non_temporal: bool,
-    plan: Plan,
+    reconstruct1_plan: Plan,
 }
 
 #[cfg(target_arch = "x86_64")]
@@ -186,8 +186,11 @@ impl Candidate for MemoryBandwidthBaseline {
 
     fn run(&mut self, operation: Operation, shards: &mut Shards<'_>) {
         if operation == Operation::Reconstruct1 {
-            let (sources, mut outputs) =
-                sources_and_outputs(shards, &self.plan.sources, operation.output_indices());
+            let (sources, mut outputs) = sources_and_outputs(
+                shards,
+                &self.reconstruct1_plan.sources,
+                operation.output_indices(),
+            );
             self.traffic_generator
                 .run(&sources, &mut outputs, self.non_temporal);
         } else {

@@ -162,12 +162,12 @@ fn run_rounds(
 fn merge_bandwidth_entries(entries: Vec<Entry>) -> Vec<Entry> {
     let mut merged_entries: Vec<Entry> = Vec::new();
     for entry in entries {
-        let is_matching_baseline = |other: &&mut Entry| {
+        let is_bandwidth_entry_for_operation = |other: &&mut Entry| {
             other.kernel == MEMORY_BANDWIDTH_NAME && other.operation == entry.operation
         };
         match merged_entries
             .iter_mut()
-            .find(is_matching_baseline)
+            .find(is_bandwidth_entry_for_operation)
             .filter(|_| entry.kernel == MEMORY_BANDWIDTH_NAME)
         {
             Some(merged_entry) => {

@@ -48,12 +48,12 @@ fn is_intel() -> bool {
 #[cfg(not(all(target_arch = "x86_64", not(miri))))]
 fn prefetch(_address: *const u8) {}
 
-/// How far ahead `prefetch_ahead` prefetches. It fetches cache lines in pairs.
-const PREFETCH_DISTANCE_BYTES: usize = 256;
+/// How far ahead `prefetch_near_ahead` prefetches. It fetches cache lines in pairs.
+const NEAR_PREFETCH_DISTANCE_BYTES: usize = 256;
 /// How far ahead `prefetch_far_ahead` prefetches. It fetches every cache line individually.
 const FAR_PREFETCH_DISTANCE_BYTES: usize = 1536;
 
-/// Prefetches the input shards (`streams`) a short distance ahead of `offset`. With checksums, the
+/// Prefetches the input shards (`shards`) a short distance ahead of `offset`. With checksums, the
 /// encode loop has so many instructions that out-of-order execution does not issue the loads early
 /// enough.
 ///
@@ -61,13 +61,13 @@ const FAR_PREFETCH_DISTANCE_BYTES: usize = 1536;
 /// `offset` is at the first line of a pair, and odd-numbered shards at the second line. Issuing
 /// more prefetches, issuing them all in one iteration, or issuing them before the loads is slower.
 #[inline(always)]
-pub(super) fn prefetch_ahead(streams: &[*const u8; DATA_SHARDS], offset: usize) {
+pub(super) fn prefetch_near_ahead(shards: &[*const u8; DATA_SHARDS], offset: usize) {
     if offset.is_multiple_of(2 * SHARD_ALIGN_BYTES) {
-        prefetch_lines::<0, 2>(streams, offset.wrapping_add(PREFETCH_DISTANCE_BYTES));
+        prefetch_lines::<0, 2>(shards, offset.wrapping_add(NEAR_PREFETCH_DISTANCE_BYTES));
     } else if offset.is_multiple_of(SHARD_ALIGN_BYTES) {
         prefetch_lines::<1, 2>(
-            streams,
-            offset.wrapping_add(PREFETCH_DISTANCE_BYTES - SHARD_ALIGN_BYTES),
+            shards,
+            offset.wrapping_add(NEAR_PREFETCH_DISTANCE_BYTES - SHARD_ALIGN_BYTES),
         );
     }
 }
@@ -77,24 +77,24 @@ pub(super) fn prefetch_ahead(streams: &[*const u8; DATA_SHARDS], offset: usize) 
 /// main memory.
 #[inline(always)]
 pub(super) fn prefetch_far_ahead<V: Vector, const STREAM: bool>(
-    streams: &[*const u8; DATA_SHARDS],
+    shards: &[*const u8; DATA_SHARDS],
     offset: usize,
 ) {
     let is_line_start = V::BYTES == SHARD_ALIGN_BYTES || offset.is_multiple_of(SHARD_ALIGN_BYTES);
     if STREAM && is_line_start {
-        prefetch_lines::<0, 1>(streams, offset.wrapping_add(FAR_PREFETCH_DISTANCE_BYTES));
+        prefetch_lines::<0, 1>(shards, offset.wrapping_add(FAR_PREFETCH_DISTANCE_BYTES));
     }
 }
 
 /// Prefetches the cache line at `offset` in every `STEP`th shard, starting with shard `FIRST`.
 #[inline(always)]
 fn prefetch_lines<const FIRST: usize, const STEP: usize>(
-    streams: &[*const u8; DATA_SHARDS],
+    shards: &[*const u8; DATA_SHARDS],
     offset: usize,
 ) {
-    let mut stream = FIRST;
-    while stream < DATA_SHARDS {
-        prefetch(streams[stream].wrapping_add(offset));
-        stream += STEP;
+    let mut shard_index = FIRST;
+    while shard_index < DATA_SHARDS {
+        prefetch(shards[shard_index].wrapping_add(offset));
+        shard_index += STEP;
     }
 }

@@ -5,13 +5,13 @@ use std::arch::x86_64::{__cpuid, __cpuid_count, _MM_HINT_T0, _mm_prefetch};
 /// Intel's cache parameters leaf, and AMD's equivalent with the same format.
 const CACHE_PARAMETER_LEAVES: [u32; 2] = [4, 0x8000_001d];
 /// Upper bound on the number of cache descriptors of any processor.
-const CACHES_MAX: u32 = 8;
+const CACHE_DESCRIPTORS_MAX: u32 = 8;
 
 /// Returns the size of the unified L2 cache, or `None` if no leaf reports it.
 pub(super) fn detect_l2_bytes() -> Option<usize> {
-    CACHE_PARAMETER_LEAVES
-        .iter()
-        .find_map(|leaf| (0..CACHES_MAX).find_map(|index| unified_l2_bytes(*leaf, index)))
+    CACHE_PARAMETER_LEAVES.iter().find_map(|leaf| {
+        (0..CACHE_DESCRIPTORS_MAX).find_map(|index| unified_l2_bytes(*leaf, index))
+    })
 }
 
 /// Whether the CPU vendor is Intel.
@@ -30,12 +30,12 @@ pub(super) fn prefetch(address: *const u8) {
     unsafe { _mm_prefetch::<_MM_HINT_T0>(address.cast()) };
 }
 
-fn unified_l2_bytes(leaf: u32, index: u32) -> Option<usize> {
+fn unified_l2_bytes(leaf: u32, subleaf: u32) -> Option<usize> {
     let max_leaf = __cpuid(leaf & 0x8000_0000).eax;
     if leaf > max_leaf {
         return None;
     }
-    let registers = __cpuid_count(leaf, index);
+    let registers = __cpuid_count(leaf, subleaf);
     let (cache_type, level) = (registers.eax & 31, registers.eax >> 5 & 7);
     if (cache_type, level) != (3, 2) {
         return None;

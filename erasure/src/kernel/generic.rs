@@ -12,7 +12,7 @@ use std::ops::Range;
 
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, TOTAL_SHARDS};
 
-use crate::kernel::cache::{benefits_from_far_prefetch, prefetch_ahead, prefetch_far_ahead};
+use crate::kernel::cache::{benefits_from_far_prefetch, prefetch_far_ahead, prefetch_near_ahead};
 use crate::kernel::vector::{Checksum, Vector, load_all, store_all};
 use crate::plan::CORRECTION_TERM_COUNT;
 
@@ -93,8 +93,11 @@ pub(super) unsafe fn compute_parity<V: Vector>(
 /// # Safety
 /// The CPU must support the instruction set.
 #[inline(always)]
-unsafe fn extrapolate_pairs<V: Vector>(constants: &ParityConstants<V>, pairs: [V; 5]) -> [V; 2] {
-    let [x0, x1, x2, x3, x4] = pairs;
+unsafe fn extrapolate_pairs<V: Vector>(
+    constants: &ParityConstants<V>,
+    data_pair_values: [V; 5],
+) -> [V; 2] {
+    let [x0, x1, x2, x3, x4] = data_pair_values;
     // SAFETY: guaranteed by the caller.
     unsafe {
         let x01 = x0.add(x1);
@@ -160,7 +163,7 @@ unsafe fn encode_with_prefetch<
             if FAR_PREFETCH {
                 prefetch_far_ahead::<V, STREAM>(data, offset);
             } else if S::NEEDS_PREFETCH {
-                prefetch_ahead(data, offset);
+                prefetch_near_ahead(data, offset);
             }
             update_checksums(checksum, &mut checksum_states, 0, &values);
             update_checksums(checksum, &mut checksum_states, DATA_SHARDS, &parity_values);
@@ -288,7 +291,7 @@ pub(super) unsafe fn syndrome<
 #[inline(always)]
 pub(super) unsafe fn correct<V: Vector, const COLLINEAR: bool, const STREAM: bool>(
     sources: &[*const u8; DATA_SHARDS],
-    third_pair_coefficients: [u8; 2],
+    third_basis_coefficients: [u8; 2],
     rows: &[[u8; CORRECTION_TERM_COUNT]; PARITY_SHARDS],
     outputs: &[*mut u8; PARITY_SHARDS],
     bytes: usize,
@@ -296,9 +299,9 @@ pub(super) unsafe fn correct<V: Vector, const COLLINEAR: bool, const STREAM: boo
     // SAFETY: guaranteed by the caller. `bytes` is a multiple of the vector size, so no access goes
     // past it.
     unsafe {
-        let third_pair_factors = [
-            V::factor(third_pair_coefficients[0]),
-            V::factor(third_pair_coefficients[1]),
+        let third_basis_factors = [
+            V::factor(third_basis_coefficients[0]),
+            V::factor(third_basis_coefficients[1]),
         ];
         let factors = prepare_factors::<V, CORRECTION_TERM_COUNT, PARITY_SHARDS>(rows);
         let use_far_prefetch = STREAM && benefits_from_far_prefetch();
@@ -322,8 +325,8 @@ pub(super) unsafe fn correct<V: Vector, const COLLINEAR: bool, const STREAM: boo
                 a.add(a_first),
                 b.add(b_first),
                 c.add(c_first),
-                sum_a.add(sum_c.multiply(third_pair_factors[0])),
-                sum_b.add(sum_c.multiply(third_pair_factors[1])),
+                sum_a.add(sum_c.multiply(third_basis_factors[0])),
+                sum_b.add(sum_c.multiply(third_basis_factors[1])),
             ];
             let mut output_values = [w, x, y, z];
             let mut row = 0;
@@ -354,7 +357,7 @@ pub(super) unsafe fn correct<V: Vector, const COLLINEAR: bool, const STREAM: boo
 pub(super) unsafe fn update<V: Vector>(
     old_data: *const u8,
     new_data: *const u8,
-    column: [u8; PARITY_SHARDS],
+    parity_coefficients: [u8; PARITY_SHARDS],
     parity: &[*mut u8; PARITY_SHARDS],
     bytes: usize,
 ) {
@@ -362,10 +365,10 @@ pub(super) unsafe fn update<V: Vector>(
     // past it.
     unsafe {
         let factors = prepare_factors::<V, 1, PARITY_SHARDS>(&[
-            [column[0]],
-            [column[1]],
-            [column[2]],
-            [column[3]],
+            [parity_coefficients[0]],
+            [parity_coefficients[1]],
+            [parity_coefficients[2]],
+            [parity_coefficients[3]],
         ]);
         let mut offset = 0;
         while offset < bytes {

@@ -41,7 +41,7 @@ pub(crate) struct Md5Threads<P> {
 }
 
 struct PoolState<P> {
-    lanes: Md5Lanes,
+    md5_kernel: Md5Lanes,
     counters: Arc<Counters>,
     table: Mutex<StreamTable<P>>,
     /// Signalled when a batch may be ready to hash.
@@ -114,7 +114,7 @@ impl<P: AsRef<[u8]> + Send + 'static> Md5Threads<P> {
             is_stopped: false,
         };
         let pool_state = Arc::new(PoolState {
-            lanes,
+            md5_kernel: lanes,
             counters,
             table: Mutex::new(table),
             work_available: Condvar::new(),
@@ -126,7 +126,8 @@ impl<P: AsRef<[u8]> + Send + 'static> Md5Threads<P> {
         for thread_number in 1..=thread_count {
             let pool_state = pool_state.clone();
             let builder = std::thread::Builder::new().name(format!("md5-{thread_number}"));
-            pool.threads.push(builder.spawn(move || pool_state.run())?);
+            pool.threads
+                .push(builder.spawn(move || pool_state.run_worker())?);
         }
         Ok(pool)
     }
@@ -218,7 +219,7 @@ impl<P> Clone for RunSubmitter<P> {
 
 impl<P> RunSubmitter<P> {
     /// Returns the number of open streams in the whole pool, including this one.
-    pub(crate) fn stream_count(&self) -> usize {
+    pub(crate) fn open_stream_count(&self) -> usize {
         self.shared.table.lock().streams.len().max(1)
     }
 
@@ -367,21 +368,21 @@ impl<P> StreamTable<P> {
 
 impl<P> PoolState<P> {
     fn wake_thread_if_needed(&self, table: &StreamTable<P>) {
-        if table.is_batch_due(self.lanes.lanes()) {
+        if table.is_batch_due(self.md5_kernel.lanes()) {
             self.work_available.notify_one();
         }
     }
 }
 
 impl<P: AsRef<[u8]>> PoolState<P> {
-    fn run(&self) {
+    fn run_worker(&self) {
         let mut table = self.table.lock();
         while !table.is_stopped {
-            if !table.is_batch_due(self.lanes.lanes()) {
+            if !table.is_batch_due(self.md5_kernel.lanes()) {
                 self.work_available.wait(&mut table);
                 continue;
             }
-            let mut active_streams = table.take_ready(self.lanes.lanes());
+            let mut active_streams = table.take_ready(self.md5_kernel.lanes());
             // Wake another thread if the remaining streams form a second batch.
             self.wake_thread_if_needed(&table);
             MutexGuard::unlocked(&mut table, || self.hash_slice(&mut active_streams));
@@ -413,7 +414,7 @@ impl<P: AsRef<[u8]>> PoolState<P> {
                 (total_bytes + hashed_bytes, bytes_per_stream + step_bytes);
         }
         let nanos = started_at.elapsed().as_nanos() as u64;
-        self.counters.hash.add(nanos, nanos);
+        self.counters.hash.record_execution(nanos, nanos);
         self.counters
             .hash_bytes
             .fetch_add(total_bytes as u64, Ordering::Relaxed);
@@ -432,7 +433,7 @@ impl<P: AsRef<[u8]>> PoolState<P> {
     ) -> (usize, usize) {
         let block_counts = active_streams
             .iter()
-            .map(|stream| stream.run.remaining().len() / BLOCK_BYTES)
+            .map(|stream| stream.run.first_chunk_remainder().len() / BLOCK_BYTES)
             .filter(|blocks| *blocks > 0);
         let step_bytes = block_counts
             .min()
@@ -458,7 +459,7 @@ impl<P: AsRef<[u8]>> PoolState<P> {
                 .iter_mut()
                 .map(|stream| (&mut stream.checksums.md5, stream.run.peek(step_bytes)))
                 .collect();
-            self.lanes.update(&mut lane_inputs);
+            self.md5_kernel.update(&mut lane_inputs);
             for ActiveStream { checksums, run, .. } in active_streams.iter_mut() {
                 let bytes = run.peek(step_bytes);
                 checksums.crc64 = checksums.crc64.map(|previous_crc| {
@@ -476,7 +477,7 @@ impl<P: AsRef<[u8]>> PoolState<P> {
 
 impl<P: AsRef<[u8]>> Run<P> {
     /// Returns the unhashed part of the first chunk.
-    fn remaining(&self) -> &[u8] {
+    fn first_chunk_remainder(&self) -> &[u8] {
         self.chunks
             .front()
             .and_then(|chunk| chunk.as_ref().get(self.offset..))
@@ -485,13 +486,13 @@ impl<P: AsRef<[u8]>> Run<P> {
 
     /// Returns up to `max_bytes` unhashed bytes of the first chunk.
     fn peek(&self, max_bytes: usize) -> &[u8] {
-        let rest = self.remaining();
+        let rest = self.first_chunk_remainder();
         rest.get(..max_bytes).unwrap_or(rest)
     }
 
     /// Marks up to `max_bytes` of the first chunk as hashed, and returns how many bytes that was.
     fn advance(&mut self, max_bytes: usize) -> usize {
-        let remaining = self.remaining().len();
+        let remaining = self.first_chunk_remainder().len();
         if max_bytes < remaining {
             self.offset += max_bytes;
             return max_bytes;

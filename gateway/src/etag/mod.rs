@@ -55,7 +55,7 @@ pub(crate) struct EtagOptions {
     /// Compute the CRC-64/NVME.
     pub(crate) needs_crc64: bool,
     /// Use a random ETag, which reveals nothing about the data.
-    pub(crate) is_random: bool,
+    pub(crate) uses_random_etag: bool,
     /// The object is encrypted, so the erasure encoder's block checksums cover ciphertext and
     /// cannot be used for these digests.
     pub(crate) is_encrypted: bool,
@@ -66,7 +66,7 @@ impl EtagOptions {
         Self {
             needs_md5: source.wants_md5(),
             needs_crc64: source.wants_crc64(),
-            is_random: source.hides_md5(),
+            uses_random_etag: source.hides_md5(),
             is_encrypted: source.data_key().is_some(),
         }
     }
@@ -95,7 +95,7 @@ pub(crate) struct EtagHasher {
     crc64: Option<u64>,
     fast_hasher: Option<Box<blake3::Hasher>>,
     /// `None` if no MD5 is needed.
-    md5: Option<lanes::Stream<Chunk>>,
+    md5_stream: Option<lanes::Stream<Chunk>>,
     is_random: bool,
     plaintext_queue: PlaintextQueue,
 }
@@ -121,7 +121,7 @@ impl EtagFactory {
         let EtagOptions {
             needs_md5,
             needs_crc64,
-            is_random,
+            uses_random_etag: is_random,
             is_encrypted,
         } = options;
         let is_fast = self.kind == EtagKind::Fast && !is_random;
@@ -135,7 +135,7 @@ impl EtagFactory {
         EtagHasher {
             crc64: (needs_crc64 && !md5_thread_computes_crc).then_some(0),
             fast_hasher,
-            md5,
+            md5_stream: md5,
             is_random,
             plaintext_queue: PlaintextQueue::default(),
         }
@@ -156,7 +156,7 @@ impl EtagFactory {
         };
         let crc64 = options.needs_crc64.then(|| crc64(bytes));
         counters.hash.run(|| match self.kind {
-            _ if options.is_random => ComputedDigests {
+            _ if options.uses_random_etag => ComputedDigests {
                 etag: random_etag(),
                 md5: options.needs_md5.then(compute_md5),
                 crc64,
@@ -212,7 +212,7 @@ impl EtagHasher {
     }
 
     fn submitter(&self) -> Option<StripeSubmitter> {
-        self.md5
+        self.md5_stream
             .as_ref()
             .map(|stream| StripeSubmitter(stream.submitter()))
     }
@@ -223,7 +223,7 @@ impl EtagHasher {
             self.plaintext_queue.finish(&submitter).await?;
         }
         let stream_digests = self
-            .md5
+            .md5_stream
             .map(|stream| stream.finish().ok_or(HashError))
             .transpose()?;
         let (md5, crc64) = stream_digests.map_or((None, None), |(md5, crc64)| (Some(md5), crc64));
@@ -308,7 +308,7 @@ mod tests {
     const WITH_MD5: EtagOptions = EtagOptions {
         needs_md5: true,
         needs_crc64: true,
-        is_random: false,
+        uses_random_etag: false,
         is_encrypted: false,
     };
 
@@ -330,7 +330,7 @@ mod tests {
             let options = EtagOptions {
                 needs_md5,
                 needs_crc64,
-                is_random,
+                uses_random_etag: is_random,
                 is_encrypted: true,
             };
             let mut hasher = etag_factory.new_hasher(bytes.len() as u64, options);
@@ -359,7 +359,7 @@ mod tests {
             &bytes,
             EtagOptions {
                 needs_md5: false,
-                is_random: true,
+                uses_random_etag: true,
                 ..WITH_MD5
             },
             &counters,

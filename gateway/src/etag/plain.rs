@@ -42,7 +42,7 @@ impl PlaintextQueue {
         if self.current_run.len() == PACKAGES_PER_RUN {
             self.submit_run(submitter);
             let max_pending_runs =
-                (PENDING_RUNS_TOTAL / submitter.0.stream_count()).max(PENDING_RUNS_PER_STREAM);
+                (PENDING_RUNS_TOTAL / submitter.0.open_stream_count()).max(PENDING_RUNS_PER_STREAM);
             if self.pending_runs.len() > max_pending_runs {
                 self.wait_for_pending(max_pending_runs / 2).await?;
             }

@@ -3,7 +3,7 @@
 //!
 //! A stripe is spread over as many nodes as possible. If nodes are down, slow or failing, the
 //! stripe is written to fewer nodes. Full disks may also reduce the stripe's tolerance, but not
-//! below [`Tolerance::floor`]. A write that would fall below the floor is rejected, because a few
+//! below [`Tolerance::required_when_full`]. A write that would fall below the floor is rejected, because a few
 //! node or disk losses could destroy the data. Metadata backups are exempt, because a backup with
 //! low tolerance is better than none.
 
@@ -15,7 +15,7 @@ use tenfour_types::limits::TOTAL_SHARDS;
 use tenfour_types::{DiskId, MetaGroupId, NodeId, Shape, ShardIndex, StripeId};
 
 /// Maximum number of full disks listed in an error message.
-const LISTED_DISKS_MAX: usize = 8;
+const FULL_DISKS_LISTED_MAX: usize = 8;
 
 /// The disks that a write should currently avoid.
 pub(super) struct UnavailableDisks<'a> {
@@ -100,7 +100,7 @@ impl<'a> UnavailableDisks<'a> {
     }
 
     fn is_out_of_service(&self, disk: DiskId) -> bool {
-        self.reject_reasons.get(&disk) == Some(&RejectReason::Out)
+        self.reject_reasons.get(&disk) == Some(&RejectReason::OutOfService)
     }
 
     /// Returns the number of node and disk losses that the stripe must survive when some disks are
@@ -111,7 +111,7 @@ impl<'a> UnavailableDisks<'a> {
     /// to its home disk while that disk is full.
     pub(super) fn min_tolerance(&self) -> Tolerance {
         let mut disk_counts = self.disks_per_node(|disk| self.is_responsive(disk));
-        if disk_counts.len() < Tolerance::NODES_FOR_ANY_FLOOR {
+        if disk_counts.len() < Tolerance::NODES_FOR_ANY_MIN_TOLERANCE {
             let is_on_responsive_node = |disk| {
                 self.map
                     .node_of(disk)
@@ -119,11 +119,11 @@ impl<'a> UnavailableDisks<'a> {
             };
             disk_counts = self.disks_per_node(is_on_responsive_node);
         }
-        Tolerance::for_layout(
+        Tolerance::for_disks_per_node(
             &disk_counts.into_values().collect::<Vec<_>>(),
             self.map.shape(),
         )
-        .floor()
+        .required_when_full()
         .min_with(self.min_tolerance_cap)
     }
 
@@ -137,7 +137,7 @@ impl<'a> UnavailableDisks<'a> {
     }
 
     /// Counts, per node, the disks that are in service and match `predicate`. Stops after
-    /// `NODES_FOR_ANY_FLOOR` nodes to save time in large clusters, since more nodes do not change
+    /// `NODES_FOR_ANY_MIN_TOLERANCE` nodes to save time in large clusters, since more nodes do not change
     /// the required tolerance.
     fn disks_per_node(&self, predicate: impl Fn(DiskId) -> bool) -> BTreeMap<NodeId, usize> {
         let mut disk_counts: BTreeMap<NodeId, usize> = BTreeMap::new();
@@ -148,7 +148,7 @@ impl<'a> UnavailableDisks<'a> {
             {
                 *disk_counts.entry(disk.node).or_default() += 1;
             }
-            if disk_counts.len() == Tolerance::NODES_FOR_ANY_FLOOR {
+            if disk_counts.len() == Tolerance::NODES_FOR_ANY_MIN_TOLERANCE {
                 break;
             }
         }
@@ -178,12 +178,12 @@ impl<'a> UnavailableDisks<'a> {
         if !self.any_full() {
             return true;
         }
-        let locate_shard = |index: ShardIndex| {
+        let node_and_disk_of = |index: ShardIndex| {
             let (disk, position) = (shard_disks[index.get()], index.get() as u32);
             let known_location = disk.and_then(|disk| Some((self.map.node_of(disk)?, disk)));
             known_location.unwrap_or((NodeId(u32::MAX - position), DiskId(0)))
         };
-        let shards: Vec<_> = shape.shards().map(locate_shard).collect();
+        let shards: Vec<_> = shape.shards().map(node_and_disk_of).collect();
         Tolerance::for_shards(&shards, shape)
             .is_some_and(|tolerance| tolerance.is_at_least(self.min_tolerance()))
     }
@@ -203,12 +203,12 @@ impl<'a> UnavailableDisks<'a> {
         };
         let mut disk_list = full_disks
             .iter()
-            .take(LISTED_DISKS_MAX)
+            .take(FULL_DISKS_LISTED_MAX)
             .map(describe_disk)
             .collect::<Vec<_>>()
             .join(", ");
-        if full_disks.len() > LISTED_DISKS_MAX {
-            disk_list += &format!(" and {} more", full_disks.len() - LISTED_DISKS_MAX);
+        if full_disks.len() > FULL_DISKS_LISTED_MAX {
+            disk_list += &format!(" and {} more", full_disks.len() - FULL_DISKS_LISTED_MAX);
         }
         let Tolerance { nodes, disks } = self.min_tolerance();
         let format_count = |count, unit| {
@@ -229,7 +229,9 @@ impl<'a> UnavailableDisks<'a> {
                 format_count(disks, "disk")
             ),
         };
-        FanoutError::Full(format!("too many disks are full, so {reason}; full disks: {disk_list}"))
+        FanoutError::Full(format!(
+            "too many disks are full, so {reason}; full disks: {disk_list}"
+        ))
     }
 }
 
@@ -257,7 +259,7 @@ mod tests {
                 map.disks.insert(DiskId(3 * id + disk_number), disk);
             }
         }
-        let with_connected_nodes = |node_count: u32| UnavailableDisks {
+        let unavailable_with_nodes_up = |node_count: u32| UnavailableDisks {
             map: &map,
             reject_reasons: [(DiskId(0), RejectReason::Full)].into(),
             health: HealthView::all_connected(node_count),
@@ -269,17 +271,17 @@ mod tests {
             .map(|shard| Some(DiskId(3 * (shard % 6) + 1 + shard / 6 % 2)))
             .collect();
         let shard_disks = shard_disks.try_into().unwrap();
-        let at_write_start = with_connected_nodes(6);
+        let at_write_start = unavailable_with_nodes_up(6);
         assert!(
             at_write_start.meets_min_tolerance(&shard_disks, Shape::FULL)
                 && at_write_start.has_enough_space()
         );
         assert!(
-            !with_connected_nodes(7).meets_min_tolerance(&shard_disks, Shape::FULL),
+            !unavailable_with_nodes_up(7).meets_min_tolerance(&shard_disks, Shape::FULL),
             "a new stripe must be spread over all seven nodes"
         );
         assert!(
-            with_connected_nodes(7)
+            unavailable_with_nodes_up(7)
                 .cap_tolerance(at_write_start.min_tolerance())
                 .meets_min_tolerance(&shard_disks, Shape::FULL)
         );

@@ -15,7 +15,7 @@ use tenfour_types::{DiskId, NodeId, PlacementGroupId, Shape, ShardIndex, StripeI
 use tokio::time::{Instant, sleep, timeout};
 
 /// Maximum number of placement groups tried in search of a group whose nodes are responsive.
-const GROUPS_TRIED_MAX: u64 = 8;
+const GROUPS_TRIED_FOR_HEALTH_MAX: u64 = 8;
 /// Maximum number of placement groups tried in search of emptier disks, once a group with 14
 /// responsive nodes has been found.
 const GROUPS_TRIED_FOR_BALANCE_MAX: u64 = 64;
@@ -111,7 +111,7 @@ impl Placement {
                     gateway_state.nodes.disk_fill(),
                     unavailable_disks.max_shards_per_disk(),
                 );
-                let placement = Self::best_candidate(
+                let placement = Self::best_of_sampled_groups(
                     map,
                     shape,
                     |disk| unavailable_disks.contains(disk),
@@ -146,7 +146,7 @@ impl Placement {
 
     /// Samples a few placement groups, and picks the group with the fewest unavailable disks,
     /// breaking ties in favour of less full disks. No disk gets more than `max_per_disk` shards.
-    fn best_candidate(
+    fn best_of_sampled_groups(
         map: &ClusterMap,
         shape: Shape,
         is_unavailable: impl Fn(DiskId) -> bool,
@@ -156,7 +156,7 @@ impl Placement {
     ) -> Option<Self> {
         let mut best_group: Option<(PlacementGroupId, Vec<ShardIndex>, u64)> = None;
         for attempt in 0..GROUPS_TRIED_FOR_BALANCE_MAX {
-            if attempt >= GROUPS_TRIED_MAX
+            if attempt >= GROUPS_TRIED_FOR_HEALTH_MAX
                 && best_group
                     .as_ref()
                     .is_none_or(|(_, unavailable, _)| !unavailable.is_empty())
@@ -164,14 +164,14 @@ impl Placement {
                 break;
             }
             let group_id = map.choose_group(seed.wrapping_add(attempt))?;
-            let placement_group_entry = map.placement_group(group_id)?;
+            let sampled_group = map.placement_group(group_id)?;
             let unavailable_shards: Vec<_> = shape
                 .shards()
-                .filter(|index| is_unavailable(placement_group_entry.slot(*index).disk))
+                .filter(|index| is_unavailable(sampled_group.slot(*index).disk))
                 .collect();
             let excess_fill = shape
                 .shards()
-                .map(|index| disk_fill.excess_units(placement_group_entry.slot(index).disk))
+                .map(|index| disk_fill.excess_units(sampled_group.slot(index).disk))
                 .sum();
             let is_ideal = unavailable_shards.is_empty() && excess_fill == 0;
             if best_group
@@ -187,7 +187,7 @@ impl Placement {
                 break;
             }
         }
-        let (group_id, mut displaced_shards, _) = best_group?;
+        let (group_id, mut shards_to_substitute, _) = best_group?;
         let home_disks = map
             .placement_group(group_id)?
             .slots
@@ -200,33 +200,33 @@ impl Placement {
             map.overcrowded_shards(&home_disks, shape.max(map.shape()), |disk| {
                 !is_unavailable(disk)
             });
-        displaced_shards.extend(
+        shards_to_substitute.extend(
             overcrowded_shards
                 .into_iter()
                 .filter(|index| shape.stores(*index) && !is_unavailable(home_disks[index.get()])),
         );
         let mut used_disks: Vec<DiskId> = Vec::with_capacity(TOTAL_SHARDS);
-        let is_at_limit = |used_disks: &[DiskId], disk| {
+        let has_max_shards = |used_disks: &[DiskId], disk| {
             used_disks.iter().filter(|other| **other == disk).count() >= max_per_disk
         };
         for index in shape.shards() {
             let disk = home_disks[index.get()];
-            match displaced_shards.contains(&index) {
+            match shards_to_substitute.contains(&index) {
                 true => {}
-                false if is_at_limit(&used_disks, disk) => displaced_shards.push(index),
+                false if has_max_shards(&used_disks, disk) => shards_to_substitute.push(index),
                 false => used_disks.push(disk),
             }
         }
-        for index in displaced_shards {
-            let free_space = |disk| {
-                if is_unavailable(disk) || is_at_limit(&used_disks, disk) {
+        for index in shards_to_substitute {
+            let substitute_weight = |disk| {
+                if is_unavailable(disk) || has_max_shards(&used_disks, disk) {
                     0
                 } else {
                     disk_fill.free_units(disk)
                 }
             };
             let (_, disk) = map
-                .substitutes(&used_disks, &[index], free_space, seed)?
+                .choose_substitutes(&used_disks, &[index], substitute_weight, seed)?
                 .first()
                 .copied()?;
             initial_disks[index.get()] = disk;
@@ -251,8 +251,8 @@ impl Placement {
     ) -> Option<Vec<Option<Credit>>> {
         let (nodes, credits) = (&gateway_state.nodes, gateway_state.nodes.credits());
         let mut requested_nodes: Vec<NodeId> = Vec::with_capacity(TOTAL_SHARDS);
-        let mut has_slot = [false; TOTAL_SHARDS];
-        for ((_, disk), has_slot) in self.initial_locations().zip(&mut has_slot) {
+        let mut gets_credit = [false; TOTAL_SHARDS];
+        for ((_, disk), gets_credit) in self.initial_locations().zip(&mut gets_credit) {
             let node = map.node_of(disk)?;
             let earlier_shard_count = requested_nodes
                 .iter()
@@ -260,8 +260,9 @@ impl Placement {
                 .count();
             // A node's first shard always gets a staging slot, which skips the lookup in the usual
             // case.
-            *has_slot = earlier_shard_count == 0 || earlier_shard_count < credits.slot_count(node);
-            if *has_slot {
+            *gets_credit =
+                earlier_shard_count == 0 || earlier_shard_count < credits.slot_count(node);
+            if *gets_credit {
                 requested_nodes.push(node);
             }
         }
@@ -285,11 +286,11 @@ impl Placement {
         };
         let mut acquired_credits = acquired_credits.into_iter();
         Some(
-            has_slot
+            gets_credit
                 .into_iter()
                 .take(self.shape.total_shards())
-                .map(|has_slot| {
-                    if has_slot {
+                .map(|gets_credit| {
+                    if gets_credit {
                         acquired_credits.next()
                     } else {
                         None
@@ -328,13 +329,13 @@ mod tests {
         let mut disk_fill = DiskFill::default();
         for stripe_count in 0.. {
             let is_full = |disk: DiskId| used_bytes[&disk] >= capacity(disk);
-            let placement = Placement::best_candidate(
+            let placement = Placement::best_of_sampled_groups(
                 map,
                 Shape::FULL,
                 is_full,
                 &disk_fill,
                 TOTAL_SHARDS,
-                hash_number(stripe_count),
+                scramble_seed(stripe_count),
             )
             .unwrap();
             let nodes: BTreeSet<_> = placement
@@ -360,7 +361,7 @@ mod tests {
         unreachable!("some disk must eventually fill up")
     }
 
-    fn hash_number(number: u64) -> u64 {
+    fn scramble_seed(number: u64) -> u64 {
         number.wrapping_mul(0x9e37_79b9_7f4a_7c15)
     }
 
@@ -400,7 +401,7 @@ mod tests {
         let capacity = |disk: DiskId| if disk.0 < 10 { 1000 } else { 1900 };
         let free_bytes: Vec<u64> = map.disks.keys().map(|disk| capacity(*disk)).collect();
         let max_stripe_count =
-            free_capacity(&free_bytes, Shape::FULL).full_tolerance_bytes / TOTAL_SHARDS as u64;
+            free_capacity(&free_bytes, Shape::FULL).bytes_at_full_tolerance / TOTAL_SHARDS as u64;
         let [count_without_tracking, count_with_tracking] =
             [false, true].map(|tracks_fill| count_stripes_on_14_nodes(&map, capacity, tracks_fill));
         assert!(

@@ -20,7 +20,7 @@ impl Fanout<'_> {
     /// If the shard is queued in `shards_to_retry_on_home_disk`, dequeues it and, if its home disk
     /// (the disk that its placement group assigns) is available, makes that its initial disk and
     /// returns it. Otherwise returns `None`.
-    pub(super) fn take_home_disk(&mut self, index: ShardIndex) -> Option<DiskId> {
+    pub(super) fn take_home_disk_retry(&mut self, index: ShardIndex) -> Option<DiskId> {
         let position = self
             .shards_to_retry_on_home_disk
             .iter()
@@ -54,14 +54,14 @@ impl Fanout<'_> {
             .filter(|attempt| attempt.index == index);
         let tried_disks: Vec<DiskId> = shard_attempts.map(|attempt| attempt.disk).collect();
         let (other_disks, disk_fill, seed) = (
-            self.other_shard_disks(index, &unavailable_disks),
+            self.disks_to_spread_away_from(index, &unavailable_disks),
             nodes.disk_fill(),
             rand::random(),
         );
         let mut shard_disks = self.expected_disks();
         shard_disks[index.get()] = None;
         let max_per_disk = unavailable_disks.max_shards_per_disk();
-        let is_at_limit = move |disk| {
+        let has_max_shards = move |disk| {
             shard_disks
                 .iter()
                 .filter(|other| **other == Some(disk))
@@ -82,8 +82,8 @@ impl Fanout<'_> {
                         || tried_disks.contains(&disk)
                         || self.failed_disks.contains(&disk)
                 };
-                let free_space = |disk| {
-                    if is_excluded(disk) || is_at_limit(disk) {
+                let substitute_weight = |disk| {
+                    if is_excluded(disk) || has_max_shards(disk) {
                         0
                     } else {
                         disk_fill.free_units(disk)
@@ -91,7 +91,7 @@ impl Fanout<'_> {
                 };
                 let (_, substitute) = self
                     .map
-                    .substitutes(&other_disks, &[index], free_space, seed)?
+                    .choose_substitutes(&other_disks, &[index], substitute_weight, seed)?
                     .first()
                     .copied()?;
                 shard_disks[index.get()] = Some(substitute);
@@ -114,7 +114,7 @@ impl Fanout<'_> {
 
     /// Returns the disks that hold or may receive the stripe's other shards. Also includes the
     /// non-full disks on which a write failed, so that the substitute is chosen from other nodes.
-    fn other_shard_disks(
+    fn disks_to_spread_away_from(
         &self,
         index: ShardIndex,
         unavailable_disks: &UnavailableDisks<'_>,

@@ -50,7 +50,7 @@ pub(super) struct RetryState {
 impl Gather {
     /// Updates each shard's flags: `is_failed` if it has no usable holder, and `is_late` if its
     /// holder is slow or marked as lost.
-    pub(super) fn refresh_holders(&mut self) {
+    pub(super) fn refresh_shard_flags(&mut self) {
         for index in self.row.shards() {
             let holder = self.next_holder(index);
             let shard = &mut self.shards[index.get()];
@@ -67,7 +67,7 @@ impl Gather {
         }
         let holders = self
             .map
-            .holders(&self.row, index)
+            .shard_locations(&self.row, index)
             .chain(self.home_disk_fallback(index));
         holders
             .filter(|disk| !self.has_failed(index, *disk))
@@ -91,7 +91,7 @@ impl Gather {
         self.row
             .override_for(index)
             .filter(|override_disk| self.lacks_copy(index, *override_disk))?;
-        self.map.home(&self.row, index)
+        self.map.home_disk_of(&self.row, index)
     }
 
     /// Returns whether the disk has reported that it has no good copy.
@@ -110,7 +110,7 @@ impl Gather {
 
     /// Returns whether repair may have moved this shard to its home disk since the row was read, or
     /// is about to. A missing copy is then no sign of damage.
-    fn is_moving(&self, index: ShardIndex) -> bool {
+    fn may_have_moved(&self, index: ShardIndex) -> bool {
         self.row.override_for(index).is_some()
             || self
                 .map
@@ -120,13 +120,13 @@ impl Gather {
 
     /// Returns whether an unavailable shard may soon be available: one of its holders is on a node
     /// that the map shows as up, and has not reported that it lacks a good copy.
-    fn may_recover(&self, index: ShardIndex) -> bool {
+    fn may_become_available(&self, index: ShardIndex) -> bool {
         if self.excluded_parity_shards.contains(&index) {
             return false;
         }
         let holders = self
             .map
-            .holders(&self.row, index)
+            .shard_locations(&self.row, index)
             .chain(self.home_disk_fallback(index));
         holders
             .filter(|disk| !self.lacks_copy(index, *disk))
@@ -141,17 +141,20 @@ impl Gather {
 
     /// Backs off (or, on the first retry, refreshes the map), then re-evaluates the holders.
     /// Returns false if the retry timeout has passed, or too few shards can become available.
-    pub(super) async fn retry_holders(&mut self) -> bool {
-        let retry_deadline = (Instant::now() + RETRY_TIMEOUT.scaled()).min(self.deadline());
-        let retry_deadline = *self.retry.deadline.get_or_insert(retry_deadline);
-        let backoff = self.retry.backoff;
+    pub(super) async fn prepare_retry(&mut self) -> bool {
+        let retry_deadline =
+            (Instant::now() + RETRY_TIMEOUT.scaled()).min(self.get_or_start_deadline());
+        let retry_deadline = *self.retry_state.deadline.get_or_insert(retry_deadline);
+        let backoff = self.retry_state.backoff;
         if backoff.is_zero() {
             if let Ok(map) = self.shared.metadata.refresh_map().await {
                 self.map = map;
             }
         } else {
             let reachable_shard_count = ShardIndex::all()
-                .filter(|index| !self.shards[index.get()].is_failed || self.may_recover(*index))
+                .filter(|index| {
+                    !self.shards[index.get()].is_failed || self.may_become_available(*index)
+                })
                 .count();
             if reachable_shard_count < DATA_SHARDS || Instant::now() >= retry_deadline {
                 return false;
@@ -169,21 +172,21 @@ impl Gather {
                 return true;
             }
         }
-        self.retry.backoff = (backoff * 2).clamp(
+        self.retry_state.backoff = (backoff * 2).clamp(
             RETRY_BACKOFF_RANGE[0].scaled(),
             RETRY_BACKOFF_RANGE[1].scaled(),
         );
-        self.recheck_connections();
+        self.readmit_holders();
         true
     }
 
     /// Makes busy and disconnected holders eligible again, since they may have recovered. Also
     /// called while only late shards are outstanding, because their connections may be dead and
     /// their responses may never arrive.
-    pub(super) fn recheck_connections(&mut self) {
+    pub(super) fn readmit_holders(&mut self) {
         self.health_view = self.shared.nodes.view_for_reading();
         self.failed_holders.retain(FailedHolder::is_permanent);
-        self.refresh_holders();
+        self.refresh_shard_flags();
     }
 
     /// Returns the maximum interval between retries.
@@ -206,7 +209,7 @@ impl Gather {
         .await
         {
             self.map = map;
-            self.refresh_holders();
+            self.refresh_shard_flags();
         }
     }
 
@@ -248,7 +251,7 @@ impl Gather {
         }
         let node = self
             .map
-            .holders(&self.row, index)
+            .shard_locations(&self.row, index)
             .find_map(|disk| self.map.node_of(disk));
         Some(node.map_or_else(
             || "no node holds this shard".to_owned(),
@@ -265,7 +268,7 @@ impl Gather {
         if let NodeError::Rejected(
             error @ (ShardError::Damaged | ShardError::NotFound | ShardError::UnknownDisk),
         ) = failure
-            && !(self.is_moving(index) && error != ShardError::Damaged)
+            && !(self.may_have_moved(index) && error != ShardError::Damaged)
         {
             increment(&self.shared.counters.bad_shards);
             tracing::warn!(
@@ -276,7 +279,7 @@ impl Gather {
                 "a shard is damaged or missing; reading from the other shards until it is repaired"
             );
         }
-        self.mark_failed(FailedHolder {
+        self.record_failed_holder(FailedHolder {
             index,
             disk,
             reason: failure,
@@ -284,7 +287,7 @@ impl Gather {
     }
 
     /// Records a failed holder. The shard falls back to its next holder, or is marked as failed.
-    pub(super) fn mark_failed(&mut self, failed_holder: FailedHolder) {
+    pub(super) fn record_failed_holder(&mut self, failed_holder: FailedHolder) {
         let index = failed_holder.index;
         self.failed_holders.push(failed_holder);
         let holder = self.next_holder(index);

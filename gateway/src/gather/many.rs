@@ -69,7 +69,7 @@ pub(crate) async fn gather_many(
     if lengths.iter().sum::<usize>() <= shared.memory.pool().capacity_bytes() / 2 {
         let buffers = shared
             .memory
-            .take_for(flow, &lengths)
+            .take_for_user(flow, &lengths)
             .await
             .unwrap_or_default();
         for (tag, (request, buffer)) in requests.iter().zip(buffers).enumerate() {
@@ -81,9 +81,12 @@ pub(crate) async fn gather_many(
         let Some((grant, tables)) = result else {
             continue;
         };
-        let mut memory = Bytes::from_owner(grant.seal().await.into_buffer().freeze());
+        let mut response_data = Bytes::from_owner(grant.seal().await.into_buffer().freeze());
         for (fetch, table) in requests[tag].iter().zip(tables) {
-            let (blocks, start) = (memory.split_to(fetch.blocks.len()), fetch.blocks.start);
+            let (blocks, start) = (
+                response_data.split_to(fetch.blocks.len()),
+                fetch.blocks.start,
+            );
             let index = fetch.shard.index;
             if table.is_ok_and(|table| are_blocks_intact(fetch.row, index, start, &blocks, &table))
             {
@@ -99,8 +102,8 @@ pub(crate) async fn gather_many(
             }
         }
     }
-    let complete_range = |chunks: Vec<Option<Bytes>>| chunks.into_iter().collect();
-    chunks.into_iter().map(complete_range).collect()
+    let all_chunks_or_none = |chunks: Vec<Option<Bytes>>| chunks.into_iter().collect();
+    chunks.into_iter().map(all_chunks_or_none).collect()
 }
 
 /// Waits for `count` responses. Once some have arrived, gives up on the rest if a hedge delay
@@ -140,7 +143,7 @@ fn plan_fetches<'a>(
         let shard_ranges = needed_ranges(geometry, range.clone()).into_iter();
         let fetches = shard_ranges.enumerate().map(|(chunk_index, shard_range)| {
             let index = shard_range.index;
-            let disk = map.holders(row, index).next()?;
+            let disk = map.shard_locations(row, index).next()?;
             let node = map.node_of(disk)?;
             (health_view.is_ready(node, disk) && !map.is_lost(disk)).then(|| Fetch {
                 node,

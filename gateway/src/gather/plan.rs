@@ -50,7 +50,7 @@ impl ShardState {
         self.in_flight_range = None;
     }
 
-    pub(super) fn has_blocks(&self, range: &Range<usize>) -> bool {
+    pub(super) fn has_received(&self, range: &Range<usize>) -> bool {
         self.is_omitted
             || self
                 .received_ranges
@@ -112,7 +112,7 @@ pub(super) fn has_enough_shards(
         Some((range, _)) => {
             shards
                 .iter()
-                .filter(|shard| shard.has_blocks(&range))
+                .filter(|shard| shard.has_received(&range))
                 .count()
                 >= DATA_SHARDS
         }
@@ -125,12 +125,12 @@ pub(super) fn blocks_to_rebuild(
     shard_ranges: &[ShardRange],
     shards: &[ShardState; TOTAL_SHARDS],
 ) -> Option<(Range<usize>, Vec<ShardIndex>)> {
-    covering_range(shard_ranges.iter().filter(|shard_range| {
-        !shards[shard_range.index.get()].has_blocks(&shard_range.block_range)
+    covering_range_and_shards(shard_ranges.iter().filter(|shard_range| {
+        !shards[shard_range.index.get()].has_received(&shard_range.block_range)
     }))
 }
 
-fn covering_range<'a>(
+fn covering_range_and_shards<'a>(
     shard_ranges: impl Iterator<Item = &'a ShardRange>,
 ) -> Option<(Range<usize>, Vec<ShardIndex>)> {
     let mut range_and_shards: Option<(Range<usize>, Vec<ShardIndex>)> = None;
@@ -156,14 +156,14 @@ pub(super) fn plan_fetches(
 ) -> FetchPlan {
     let missing_ranges = || {
         shard_ranges.iter().filter(|shard_range| {
-            !shards[shard_range.index.get()].has_blocks(&shard_range.block_range)
+            !shards[shard_range.index.get()].has_received(&shard_range.block_range)
         })
     };
     let should_request = |shard_range: &&ShardRange| {
         !shards[shard_range.index.get()].is_failed_or_late()
             && !shards[shard_range.index.get()].is_in_flight(&shard_range.block_range)
     };
-    let Some((rebuild_range, unavailable_shards)) = covering_range(
+    let Some((rebuild_range, unavailable_shards)) = covering_range_and_shards(
         missing_ranges().filter(|shard_range| shards[shard_range.index.get()].is_failed_or_late()),
     ) else {
         return FetchPlan::Fetch(
@@ -176,15 +176,15 @@ pub(super) fn plan_fetches(
     let missing_range_of =
         |index: ShardIndex| missing_ranges().find(|shard_range| shard_range.index == index);
     let mut fetches = Vec::new();
-    let mut source_count = 0;
+    let mut rebuild_input_count = 0;
     // Prefer shards that are needed anyway, then data shards, which take less computation to decode
     // than parity shards.
     let needed_shards = ShardIndex::all().filter(|index| missing_range_of(*index).is_some());
     let other_shards = ShardIndex::all().filter(|index| missing_range_of(*index).is_none());
     for index in needed_shards.chain(other_shards) {
         let shard = &shards[index.get()];
-        if shard.has_blocks(&rebuild_range) {
-            source_count += 1;
+        if shard.has_received(&rebuild_range) {
+            rebuild_input_count += 1;
             continue;
         }
         if shard.is_failed_or_late() {
@@ -192,32 +192,32 @@ pub(super) fn plan_fetches(
         }
         let is_in_flight = shard.is_in_flight(&rebuild_range);
         match missing_range_of(index) {
-            _ if is_in_flight => source_count += 1,
-            Some(shard_range) if source_count < DATA_SHARDS => {
+            _ if is_in_flight => rebuild_input_count += 1,
+            Some(shard_range) if rebuild_input_count < DATA_SHARDS => {
                 fetches.push((index, union(&shard_range.block_range, &rebuild_range)));
-                source_count += 1;
+                rebuild_input_count += 1;
             }
             Some(shard_range) if should_request(&shard_range) => {
                 fetches.push((index, shard_range.block_range.clone()));
             }
-            None if source_count < DATA_SHARDS => {
+            None if rebuild_input_count < DATA_SHARDS => {
                 fetches.push((index, rebuild_range.clone()));
-                source_count += 1;
+                rebuild_input_count += 1;
             }
             _ => {}
         }
     }
-    if source_count >= DATA_SHARDS {
+    if rebuild_input_count >= DATA_SHARDS {
         return FetchPlan::Fetch(fetches);
     }
     // Fewer than ten shards are usable without the late ones, so request the late shards too and
     // wait for them.
     for index in ShardIndex::all() {
         let shard = &shards[index.get()];
-        if shard.is_failed || !shard.is_late || shard.has_blocks(&rebuild_range) {
+        if shard.is_failed || !shard.is_late || shard.has_received(&rebuild_range) {
             continue;
         }
-        source_count += 1;
+        rebuild_input_count += 1;
         if !shard.is_in_flight(&rebuild_range) {
             let fetch_range = missing_range_of(index).map_or_else(
                 || rebuild_range.clone(),
@@ -229,7 +229,7 @@ pub(super) fn plan_fetches(
     let needed_shards_may_arrive = unavailable_shards
         .iter()
         .all(|index| !shards[index.get()].is_failed);
-    if source_count >= DATA_SHARDS || needed_shards_may_arrive {
+    if rebuild_input_count >= DATA_SHARDS || needed_shards_may_arrive {
         FetchPlan::Fetch(fetches)
     } else {
         FetchPlan::Impossible
@@ -242,7 +242,7 @@ mod tests {
     use proptest::prelude::*;
     use tenfour_types::limits::{CRC_BLOCK_BYTES, SHARD_BYTES_MAX, STRIPE_DATA_BYTES_MAX};
 
-    const FULL_SHARD: Range<usize> = 0..SHARD_BYTES_MAX;
+    const WHOLE_SHARD_RANGE: Range<usize> = 0..SHARD_BYTES_MAX;
 
     fn initial_states() -> [ShardState; TOTAL_SHARDS] {
         super::initial_states(Shape::FULL)
@@ -352,7 +352,7 @@ mod tests {
         assert!(
             requests
                 .iter()
-                .all(|(index, range)| *range == FULL_SHARD && ![0, 4, 7, 12].contains(index))
+                .all(|(index, range)| *range == WHOLE_SHARD_RANGE && ![0, 4, 7, 12].contains(index))
         );
         shards[13].is_failed = true;
         assert_eq!(plan_fetches(&shard_ranges, &shards), FetchPlan::Impossible);
@@ -365,22 +365,22 @@ mod tests {
         for (index, shard) in shards.iter_mut().enumerate().take(DATA_SHARDS) {
             shard
                 .received_ranges
-                .extend((index != 2).then_some(FULL_SHARD));
-            shard.in_flight_range = (index == 2).then_some(FULL_SHARD);
+                .extend((index != 2).then_some(WHOLE_SHARD_RANGE));
+            shard.in_flight_range = (index == 2).then_some(WHOLE_SHARD_RANGE);
         }
         assert_eq!(unwrap_fetches(plan_fetches(&shard_ranges, &shards)), []);
         shards[2].is_late = true;
         assert_eq!(
             unwrap_fetches(plan_fetches(&shard_ranges, &shards)),
-            [(10, FULL_SHARD)]
+            [(10, WHOLE_SHARD_RANGE)]
         );
-        shards[10].received_ranges.push(FULL_SHARD);
+        shards[10].received_ranges.push(WHOLE_SHARD_RANGE);
         assert_eq!(
             blocks_to_rebuild(&shard_ranges, &shards).unwrap().1,
             [ShardIndex::new(2).unwrap()]
         );
         assert!(has_enough_shards(&shard_ranges, &shards));
-        shards[2].received_ranges.push(FULL_SHARD);
+        shards[2].received_ranges.push(WHOLE_SHARD_RANGE);
         assert!(
             blocks_to_rebuild(&shard_ranges, &shards).is_none(),
             "the late shard arrived, so nothing needs rebuilding"
@@ -423,8 +423,8 @@ mod tests {
         let requests = unwrap_fetches(plan_fetches(&shard_ranges, &shards));
         assert_eq!(requests.len(), DATA_SHARDS);
         assert!(
-            requests.contains(&(3, FULL_SHARD))
-                && requests.contains(&(2, FULL_SHARD))
+            requests.contains(&(3, WHOLE_SHARD_RANGE))
+                && requests.contains(&(2, WHOLE_SHARD_RANGE))
                 && requests.contains(&(0, 0..CRC_BLOCK_BYTES))
         );
     }

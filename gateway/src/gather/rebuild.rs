@@ -107,7 +107,8 @@ impl Gather {
         let mut parity_shards = ShardIndex::all()
             .skip(DATA_SHARDS)
             .filter(|index| Some(*index) > last_excluded);
-        let suspect_shard = parity_shards.find(|index| self.shards[index.get()].has_blocks(range));
+        let suspect_shard =
+            parity_shards.find(|index| self.shards[index.get()].has_received(range));
         let stripe_id = self.row.id;
         tracing::error!(
             stripe = %stripe_id,
@@ -120,10 +121,10 @@ impl Gather {
             .retain(|blocks| blocks.index != suspect_shard);
         self.shards[suspect_shard.get()].clear_blocks();
         self.excluded_parity_shards.push(suspect_shard);
-        self.refresh_holders();
+        self.refresh_shard_flags();
         if self.shards.iter().filter(|shard| !shard.is_failed).count() < DATA_SHARDS {
             self.excluded_parity_shards = vec![suspect_shard];
-            self.refresh_holders();
+            self.refresh_shard_flags();
         }
         Ok(())
     }

@@ -31,7 +31,7 @@ const LOCATED_BYTES_MAX: u64 = 16 << 20;
 /// sharing a message.
 const BATCHED_READ_BYTES_MAX: u64 = 1 << 20;
 /// Number of ordinary reads that a batch runs at the same time.
-const SINGLE_READS_MAX: usize = 32;
+const CONCURRENT_SINGLE_READS_MAX: usize = 32;
 
 impl Gateway {
     /// Implements [`tenfour_ops::Backend::look_up_many`].
@@ -44,7 +44,7 @@ impl Gateway {
         if metadata.level() < BATCHED_READS_LEVEL {
             return Ok(BatchLookup::skipped(metadata.config(), reads.len()));
         }
-        let bucket = self.authorize(authorizer).await?.bucket.id;
+        let bucket_id = self.authorize(authorizer).await?.bucket.id;
         let routing_config = metadata.config();
         let mut reads_by_group: BTreeMap<MetaGroupId, (Vec<usize>, Vec<_>)> = BTreeMap::new();
         // Sorted keys are faster to look up: neighbours share blocks of the metadata store, and
@@ -54,7 +54,7 @@ impl Gateway {
         for (position, &(key, range)) in sorted_reads {
             if !matches!(range, ReadRange::Part(_)) {
                 let (start, end) = lookup_range(range).unwrap_or_default();
-                let group = metadata.group_of(bucket, key);
+                let group = metadata.group_of(bucket_id, key);
                 let (positions, group_reads) = reads_by_group.entry(group).or_default();
                 let end = end.min(start.saturating_add(LOCATED_BYTES_MAX));
                 positions.push(position);
@@ -65,7 +65,10 @@ impl Gateway {
         let queries = reads_by_group
             .into_iter()
             .map(|(group, (positions, reads))| async move {
-                let query = IndexQuery::Objects { bucket, reads };
+                let query = IndexQuery::Objects {
+                    bucket: bucket_id,
+                    reads,
+                };
                 (group, positions, lease.query(group, query).await)
             });
         let lookup_future = self.counters().lookup.measure(join_all(queries));
@@ -85,7 +88,7 @@ impl Gateway {
         };
         let may_have_split = !Arc::ptr_eq(&routing_config, &metadata.config());
         let mut lookup = BatchLookup::skipped(config, reads.len());
-        if authorization.bucket.id != bucket {
+        if authorization.bucket.id != bucket_id {
             // The bucket was recreated.
             return Ok(lookup);
         }
@@ -110,9 +113,14 @@ impl Gateway {
                 let (key, range) = reads[position];
                 // A split of the metadata group may have moved the key to another group since the
                 // query was built.
-                if !may_have_split || metadata.group_of(bucket, key) == group {
-                    let (read, found) = ((key, None, range), (view, ticket.clone()));
-                    let result = self.open_view(authorizer, &authorization, read, found);
+                if !may_have_split || metadata.group_of(bucket_id, key) == group {
+                    let (read, view_and_ticket) = ((key, None, range), (view, ticket.clone()));
+                    let result = self.open_looked_up_version(
+                        authorizer,
+                        &authorization,
+                        read,
+                        view_and_ticket,
+                    );
                     lookup.objects[position] = Some(result.map(OpenObject::boxed));
                 }
             }
@@ -144,14 +152,14 @@ impl Gateway {
         for (position, reader) in readers {
             if reader.needs_fetch() {
                 single_reads.push(Box::pin(async move {
-                    let result = reader.advance().await.map(drop);
+                    let result = reader.fill_buffer().await.map(drop);
                     reader.park_buffer();
                     (position, result)
                 }));
             }
         }
         let mut single_reads =
-            futures::stream::iter(single_reads).buffer_unordered(SINGLE_READS_MAX);
+            futures::stream::iter(single_reads).buffer_unordered(CONCURRENT_SINGLE_READS_MAX);
         while let Some((position, result)) = single_reads.next().await {
             results[position] = result;
         }
@@ -161,12 +169,12 @@ impl Gateway {
     async fn fetch_together(&self, readers: &mut [(usize, &mut ObjectReader)]) {
         let (mut steps, mut ranges) = (Vec::new(), Vec::new());
         for (_, reader) in readers {
-            if let Some((segment, step)) = reader.only_step() {
+            if let Some((segment, step)) = reader.single_step_read() {
                 ranges.push((segment.row.clone(), step.stored_range.clone()));
                 steps.push((reader.cache_pages_for(&segment), step, reader));
             }
         }
-        let Some(flow) = steps.first().map(|(_, _, reader)| reader.flow) else {
+        let Some(flow) = steps.first().map(|(_, _, reader)| reader.memory_account) else {
             return;
         };
         let shared = &self.shared;
@@ -182,7 +190,7 @@ impl Gateway {
             shared.cache.offer_pages(pages, stored_range, &chunks);
             reader.advance_past(&step);
             reader.buffer.add(&step, chunks);
-            reader.ready_at = now;
+            reader.buffer_ready_at = now;
             reader.park_buffer();
         }
     }
@@ -191,15 +199,15 @@ impl Gateway {
 impl ObjectReader {
     /// Whether the reader has data to read, and has neither fetched any nor found any in the cache.
     fn needs_fetch(&self) -> bool {
-        self.position == self.delivered_offset && self.position < self.end
+        self.fetch_offset == self.delivered_offset && self.fetch_offset < self.end
     }
 
     /// Returns the one step that reads all the data, and its segment, if the read is short and lies
     /// within one stripe.
-    fn only_step(&self) -> Option<(Segment, ReadStep)> {
+    fn single_step_read(&self) -> Option<(Segment, ReadStep)> {
         let segment = self.segments.front().filter(|segment| {
-            self.end - self.position <= BATCHED_READ_BYTES_MAX
-                && segment.object_offset <= self.position
+            self.end - self.fetch_offset <= BATCHED_READ_BYTES_MAX
+                && segment.object_offset <= self.fetch_offset
                 && self.end <= segment.object_offset + u64::from(segment.extent.bytes)
         })?;
         let step = self.next_step(segment, self.max_step_bytes);

@@ -75,5 +75,5 @@ pub(super) struct ReadStep {
 pub(super) struct Prefetch {
     pub(super) gather: SharedRead,
     pub(super) step: ReadStep,
-    pub(super) pages: cache::Pages,
+    pub(super) pages: cache::PagedExtent,
 }

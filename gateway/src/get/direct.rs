@@ -25,8 +25,8 @@ use tenfour_ops::counters::increment;
 use tenfour_ops::direct::ClientRoute;
 use tenfour_ops::transfer::{BodyStream, DirectStripe, ReadError};
 use tenfour_types::direct::{
-    Chunk, ClientAccess, DC_WRITE_TIMEOUT, Delivery, DeliveryError, Destination, DigestKind,
-    READY_LEASE,
+    Chunk, DC_WRITE_START_TIMEOUT, DC_WRITE_TIMEOUT, Delivery, DeliveryError, Destination,
+    DigestKind, DirectReadSupport,
 };
 use tenfour_types::level::DIRECT_READS_LEVEL;
 use tenfour_types::limits::STRIPE_DATA_BYTES_MAX;
@@ -37,7 +37,7 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 /// A node may write to a DC (RDMA Dynamically Connected) target only for a limited time, its lease.
 /// The gateway waits this much longer, to allow for clock drift and for packets still in the
 /// network.
-const LEASE_MARGIN: Duration = Duration::from_secs(1);
+const DC_WRITE_LEASE_MARGIN: Duration = Duration::from_secs(1);
 
 /// The state of a reader whose data is written to the client directly by the nodes.
 #[derive(Clone, Copy)]
@@ -62,7 +62,7 @@ impl ObjectReader {
         }
         let direct_read = DirectRead {
             route,
-            start: self.position,
+            start: self.fetch_offset,
         };
         // On an error, fall back to the ordinary read path, which will report it.
         let Ok(stripe) = self.plan_stripe(direct_read).await else {
@@ -73,7 +73,7 @@ impl ObjectReader {
         }
         increment(&shared.counters.direct_reads);
         self.version_pin
-            .start_renewal(&self.gateway, &self.object, true);
+            .renew_or_release(&self.gateway, &self.object, true);
         self.direct_read = Some(direct_read);
         true
     }
@@ -82,18 +82,18 @@ impl ObjectReader {
     /// its first stripe. If it holds only the first, such as a file's header, the rest is probably
     /// not cached; that page is then dropped from the buffer, and the reader rewound.
     async fn is_served_from_cache(&mut self) -> bool {
-        if self.position == self.delivered_offset {
+        if self.fetch_offset == self.delivered_offset {
             return false;
         }
-        let buffered_end = std::mem::replace(&mut self.position, self.delivered_offset);
+        let buffered_end = std::mem::replace(&mut self.fetch_offset, self.delivered_offset);
         let is_cached = self.current_segment().await.is_ok_and(|segment| {
             let step = self.next_step(&segment, STRIPE_DATA_BYTES_MAX);
             let last_byte = step.stored_range.end - 1..step.stored_range.end;
             let (cache, pages) = (&self.gateway.shared.cache, self.cache_pages_for(&segment));
-            cache.first_cached_page(pages, last_byte).is_some()
+            cache.first_cached_page_index(pages, last_byte).is_some()
         });
         if is_cached {
-            self.position = buffered_end;
+            self.fetch_offset = buffered_end;
         } else {
             self.buffer = ReadBuffer::default();
         }
@@ -103,13 +103,13 @@ impl ObjectReader {
     pub(super) async fn next_planned_stripe(
         &mut self,
     ) -> Result<Option<Box<dyn DirectStripe>>, ReadError> {
-        let Some(direct_read) = self.direct_read.filter(|_| self.position < self.end) else {
+        let Some(direct_read) = self.direct_read.filter(|_| self.fetch_offset < self.end) else {
             return Ok(None);
         };
         let stripe = self.plan_stripe(direct_read).await?;
         let chunk_lengths = stripe.chunks.iter().map(|chunk| u64::from(chunk.bytes));
-        self.position += chunk_lengths.sum::<u64>();
-        self.delivered_offset = self.position;
+        self.fetch_offset += chunk_lengths.sum::<u64>();
+        self.delivered_offset = self.fetch_offset;
         Ok(Some(Box::new(stripe)))
     }
 
@@ -134,7 +134,7 @@ impl ObjectReader {
         let health_view = shared.nodes.view_for_reading();
         let find_holder = |shard: usize| {
             let index = ShardIndex::new(shard)?;
-            map.holders(row, index).find_map(|disk| {
+            map.shard_locations(row, index).find_map(|disk| {
                 let is_ready = |node: &_| health_view.is_ready(*node, disk) && !map.is_lost(disk);
                 let link = shared.nodes.link(map.node_of(disk).filter(is_ready)?)?;
                 link.request_client_access();
@@ -153,12 +153,12 @@ impl ObjectReader {
             .collect();
         let deadline = Instant::now() + shared.nodes.delivery_hedge_delay();
         let (mut chunks, mut sources) = (Vec::new(), Vec::new());
-        let mut offset = self.position - direct_read.start;
+        let mut offset = self.fetch_offset - direct_read.start;
         for (holder, payload_range) in holders {
             let mut source = None;
             if let Some((link, shard)) = holder
-                && let Some(access) = link.client_access(deadline).await
-                && direct_read.route.is_served_by(&access)
+                && let Some(access) = link.wait_for_client_access(deadline).await
+                && direct_read.route.is_supported_by_node(&access)
             {
                 source = Some(ChunkSource {
                     link,
@@ -184,7 +184,7 @@ impl ObjectReader {
         Ok(PlannedStripe {
             gateway: self.gateway.clone(),
             object: self.object.clone(),
-            flow: self.flow,
+            flow: self.memory_account,
             start: direct_read.start,
             version_pin: self.version_pin.share(),
             shard_bytes: geometry.shard_bytes as u32,
@@ -198,7 +198,7 @@ impl ObjectReader {
 /// The node and shard from which a chunk is delivered.
 struct ChunkSource {
     link: Arc<Link>,
-    access: Arc<ClientAccess>,
+    access: Arc<DirectReadSupport>,
     shard: ShardRef,
     payload_offset: u32,
 }
@@ -241,7 +241,7 @@ impl DirectStripe for PlannedStripe {
         &self.chunks
     }
 
-    fn client_access(&self, chunk_index: usize) -> Option<&Arc<ClientAccess>> {
+    fn client_access(&self, chunk_index: usize) -> Option<&Arc<DirectReadSupport>> {
         Some(&self.sources.get(chunk_index)?.as_ref()?.access)
     }
 
@@ -250,7 +250,7 @@ impl DirectStripe for PlannedStripe {
         destinations: &[Option<Destination>],
         digest_kind: DigestKind,
     ) -> Vec<Option<[u8; 32]>> {
-        let (mut native_requests, mut dc_deliveries) = (Vec::new(), Vec::new());
+        let (mut connection_requests, mut dc_deliveries) = (Vec::new(), Vec::new());
         let hedge_delay = self.gateway.shared.nodes.delivery_hedge_delay();
         for (index, (source, destination)) in self.sources.iter().zip(destinations).enumerate() {
             let (Some(source), Some(destination)) = (source, *destination) else {
@@ -270,14 +270,14 @@ impl DirectStripe for PlannedStripe {
                 delivery,
             };
             match destination {
-                Destination::Connection { .. } => native_requests.push(request),
+                Destination::Connection { .. } => connection_requests.push(request),
                 Destination::DcTarget(_) => {
                     dc_deliveries.push(deliver_in_two_phases(request, hedge_delay));
                 }
             }
         }
-        let request_count = native_requests.len() + dc_deliveries.len();
-        let mut delivered_chunks = deliver_until_stalled(native_requests, hedge_delay).await;
+        let request_count = connection_requests.len() + dc_deliveries.len();
+        let mut delivered_chunks = deliver_until_stalled(connection_requests, hedge_delay).await;
         delivered_chunks.extend(join_all(dc_deliveries).await.into_iter().flatten());
 
         let counters = self.gateway.counters();
@@ -302,14 +302,14 @@ impl DirectStripe for PlannedStripe {
             segments: [self.segment.clone()].into(),
             are_segments_stale: false,
             delivered_offset: start,
-            position: start,
+            fetch_offset: start,
             end,
             key_state: KeyState::Unencrypted,
-            flow: self.flow,
+            memory_account: self.flow,
             max_step_bytes: STRIPE_DATA_BYTES_MAX,
             copy_end_offset: start,
             buffer: ReadBuffer::default(),
-            ready_at: Instant::now(),
+            buffer_ready_at: Instant::now(),
             parked_buffer: None,
             version_pin: self.version_pin.share(),
             direct_read: None,
@@ -343,9 +343,9 @@ async fn deliver_until_stalled(
     for request in requests {
         pending_count += usize::from(request.send(&inbox).is_ok());
     }
-    let (mut delivered_chunks, mut progress_at) = (Vec::new(), Instant::now());
+    let (mut delivered_chunks, mut last_response_at) = (Vec::new(), Instant::now());
     while pending_count > 0 {
-        let responses = timeout_at(progress_at + hedge_delay, inbox.take(pending_count))
+        let responses = timeout_at(last_response_at + hedge_delay, inbox.take(pending_count))
             .await
             .unwrap_or_else(|_| inbox.take_now());
         if responses.is_empty() {
@@ -354,7 +354,7 @@ async fn deliver_until_stalled(
         }
         pending_count -= responses.len();
         for response in responses {
-            progress_at = progress_at.max(response.received_at);
+            last_response_at = last_response_at.max(response.received_at);
             match response.result {
                 Ok(digest) => delivered_chunks.push((response.tag, digest)),
                 Err(error) => tracing::debug!(%error, "a node failed to deliver a chunk"),
@@ -379,14 +379,22 @@ async fn deliver_in_two_phases(
     let ready: DeliveryResponse = timeout(hedge_delay, next_response()).await.ok()??;
     ready.result.ok()?;
 
-    let lease_end = ready.received_at + (READY_LEASE + DC_WRITE_TIMEOUT + LEASE_MARGIN).scaled();
-    let to_message = |request| ToNode::StartWrite { request, prepared };
+    let last_packet_deadline = ready.received_at
+        + (DC_WRITE_START_TIMEOUT + DC_WRITE_TIMEOUT + DC_WRITE_LEASE_MARGIN).scaled();
+    let to_message = |request| ToNode::StartWrite {
+        request,
+        deliver_request_id: prepared,
+    };
     link.send_delivery_request(to_message, &inbox, index).ok()?;
-    match timeout_at(lease_end, next_response()).await.ok()??.result {
+    match timeout_at(last_packet_deadline, next_response())
+        .await
+        .ok()??
+        .result
+    {
         Ok(digest) => return Some((index, digest)),
         // The node never started the write.
         Err(NodeError::NotDelivered(DeliveryError::Expired)) => {}
-        Err(_) => sleep_until(lease_end).await,
+        Err(_) => sleep_until(last_packet_deadline).await,
     }
     None
 }

@@ -50,7 +50,7 @@ pub(super) struct EncryptedPackages {
     next_package: u32,
     /// Plaintext bytes to skip at the start of the next package.
     skip_bytes: usize,
-    remaining_bytes: usize,
+    remaining_plaintext_bytes: usize,
     ciphertext: VecDeque<Bytes>,
     /// Created when the first package is decrypted.
     decryptor: Option<ExtentDecryptor>,
@@ -72,7 +72,7 @@ impl EncryptedPackages {
             extent,
             next_package: first_package_number,
             skip_bytes: initial_skip_bytes,
-            remaining_bytes: requested_bytes,
+            remaining_plaintext_bytes: requested_bytes,
             ciphertext: ciphertext.into(),
             decryptor: None,
         }
@@ -84,7 +84,7 @@ impl EncryptedPackages {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.remaining_bytes == 0
+        self.remaining_plaintext_bytes == 0
     }
 
     /// Decrypts up to `max_packages` packages, and returns their requested bytes.
@@ -111,7 +111,7 @@ impl EncryptedPackages {
         max_packages: usize,
         buffer_pool: &BufferPool,
     ) -> Result<Bytes, DecryptError> {
-        let end = self.skip_bytes + self.remaining_bytes;
+        let end = self.skip_bytes + self.remaining_plaintext_bytes;
         let package_count = max_packages.min(end.div_ceil(PACKAGE_PLAINTEXT_BYTES));
         let mut plaintext = buffer_pool.take(
             self.buffered_bytes()
@@ -135,7 +135,7 @@ impl EncryptedPackages {
         if requested_range.is_empty() {
             return Err(DecryptError);
         }
-        self.remaining_bytes -= requested_range.len();
+        self.remaining_plaintext_bytes -= requested_range.len();
         self.skip_bytes = 0;
         // Copy a small result, so that a slow client does not keep the whole plaintext buffer
         // allocated.
@@ -189,7 +189,7 @@ mod tests {
 
     /// Reads a range in steps, as `ObjectReader` does, with the stripe's data arriving in chunks of
     /// any length.
-    fn read(
+    fn read_in_steps(
         key: &DataKey,
         ciphertext: &[u8],
         extent: &Extent,
@@ -241,17 +241,17 @@ mod tests {
         ) {
             let (key, plaintext): (_, Vec<u8>) = (DataKey::random(), (0..size).map(|offset| (offset / 7) as u8).collect());
             let extent = Extent { stripe: STRIPE, offset: 5, bytes: size as u32 };
-            let mut ciphertext = key.sealer(STRIPE, 5).seal_all(&plaintext);
+            let mut ciphertext = key.extent_encryptor(STRIPE, 5).seal_all(&plaintext);
             let [a, b] = range_bounds.map(|end| end.index(size));
             let range = a.min(b)..a.max(b) + 1;
             let Some(corruption_index) = corruption_index else {
-                prop_assert!(read(&key, &ciphertext, &extent, range.clone(), step_sizes).unwrap() == plaintext[range]);
+                prop_assert!(read_in_steps(&key, &ciphertext, &extent, range.clone(), step_sizes).unwrap() == plaintext[range]);
                 return Ok(());
             };
             let corrupt_offset = corruption_index.index(ciphertext.len());
             ciphertext[corrupt_offset] ^= 1;
             let is_range_corrupt = covering_packages(range.clone(), size).stored_range.contains(&corrupt_offset);
-            match read(&key, &ciphertext, &extent, range.clone(), step_sizes) {
+            match read_in_steps(&key, &ciphertext, &extent, range.clone(), step_sizes) {
                 Ok(output) => prop_assert!(!is_range_corrupt && output == plaintext[range]),
                 Err(error) => prop_assert!(is_range_corrupt, "{error}"),
             }
@@ -266,7 +266,7 @@ mod tests {
             offset: 0,
             bytes: 10,
         };
-        let ciphertext = Bytes::from(key.sealer(STRIPE, 0).seal_all(&[7; 10]));
+        let ciphertext = Bytes::from(key.extent_encryptor(STRIPE, 0).seal_all(&[7; 10]));
         for key_state in [
             KeyState::Unencrypted,
             KeyState::Locked,

@@ -25,14 +25,23 @@ impl MetadataPin {
         let (pin_sender, pin_receiver) = oneshot::channel();
         // A separate task, so that a pin is removed even if the caller is cancelled during the
         // commit.
-        tokio::spawn(hold(gateway.clone(), object.clone(), pin_sender));
+        tokio::spawn(pin_until_dropped(
+            gateway.clone(),
+            object.clone(),
+            pin_sender,
+        ));
         pin_receiver.await.ok()
     }
 }
 
-async fn hold(gateway: Gateway, object: ObjectVersion, pin_sender: oneshot::Sender<MetadataPin>) {
+async fn pin_until_dropped(
+    gateway: Gateway,
+    object: ObjectVersion,
+    pin_sender: oneshot::Sender<MetadataPin>,
+) {
     let (lease, group) = (gateway.lease(), object.group);
-    let Some(pin_id) = commit(&gateway, &lease, group, object.pin_command()).await else {
+    let Some(pin_id) = commit_with_retry(&gateway, &lease, group, object.pin_command()).await
+    else {
         return;
     };
     let (unpin_signal, unpin_receiver) = oneshot::channel();
@@ -40,11 +49,11 @@ async fn hold(gateway: Gateway, object: ObjectVersion, pin_sender: oneshot::Send
         _unpin_signal: unpin_signal,
     }));
     let _ = unpin_receiver.await;
-    commit(&gateway, &lease, group, object.unpin_command(pin_id)).await;
+    commit_with_retry(&gateway, &lease, group, object.unpin_command(pin_id)).await;
 }
 
 /// Resends a command until it gets a reply or the lease ends. Returns its id if it succeeded.
-async fn commit(
+async fn commit_with_retry(
     gateway: &Gateway,
     lease: &Lease,
     group: MetaGroupId,

@@ -28,16 +28,16 @@ use tokio::time::sleep;
 pub(super) struct VersionPin {
     /// The ticket from the initial lookup. When the first bytes are delivered, it moves to
     /// `renewal` or is released.
-    ticket: Option<ReadTicket>,
-    renewal: Option<Arc<Renewal>>,
+    initial_ticket: Option<ReadTicket>,
+    renewal: Option<Arc<TicketRenewal>>,
     initial_generation: u64,
     /// The generation at the last call of `take_renewed`.
     seen_generation: u64,
-    last_retry_offset: Option<u64>,
+    last_retried_fetch_offset: Option<u64>,
 }
 
 /// A background task that holds a read ticket and keeps renewing it, until this value is dropped.
-pub(super) struct Renewal {
+pub(super) struct TicketRenewal {
     task: JoinHandle<()>,
     location: Arc<Mutex<PinnedLocation>>,
 }
@@ -48,12 +48,12 @@ struct PinnedLocation {
     generation: u64,
     /// For an object handle, the segments that were looked up in this generation, by object offset.
     /// `None` for a plain GET, which is how the two are told apart.
-    segments: Option<BTreeMap<u64, Segment>>,
+    handle_segments: Option<BTreeMap<u64, Segment>>,
 }
 
 impl PinnedLocation {
     fn add_segments<'a>(&mut self, new_segments: impl IntoIterator<Item = &'a Segment>) {
-        if let Some(segments) = &mut self.segments {
+        if let Some(segments) = &mut self.handle_segments {
             for segment in new_segments {
                 segments.insert(segment.object_offset, segment.clone());
             }
@@ -64,23 +64,23 @@ impl PinnedLocation {
 impl VersionPin {
     pub(super) fn new(ticket: ReadTicket) -> Self {
         Self {
-            ticket: Some(ticket),
+            initial_ticket: Some(ticket),
             renewal: None,
             initial_generation: 0,
             seen_generation: 0,
-            last_retry_offset: None,
+            last_retried_fetch_offset: None,
         }
     }
 
     /// Creates the pin for one read through an object handle, sharing the handle's `renewal`.
-    pub(super) fn sharing(renewal: &Arc<Renewal>) -> Self {
+    pub(super) fn for_handle_read(renewal: &Arc<TicketRenewal>) -> Self {
         let generation = renewal.location.lock().generation;
         Self {
-            ticket: None,
+            initial_ticket: None,
             renewal: Some(renewal.clone()),
             initial_generation: generation,
             seen_generation: generation,
-            last_retry_offset: None,
+            last_retried_fetch_offset: None,
         }
     }
 
@@ -88,9 +88,9 @@ impl VersionPin {
     /// started.
     pub(super) fn share(&self) -> Self {
         Self {
-            ticket: None,
+            initial_ticket: None,
             renewal: self.renewal.clone(),
-            last_retry_offset: None,
+            last_retried_fetch_offset: None,
             ..*self
         }
     }
@@ -98,16 +98,16 @@ impl VersionPin {
     /// Starts renewing the ticket if more data remains to be read, and otherwise releases the
     /// ticket. Called when data is delivered, because from that point a slow client can prolong the
     /// read.
-    pub(super) fn start_renewal(
+    pub(super) fn renew_or_release(
         &mut self,
         gateway: &Gateway,
         object: &ObjectVersion,
         has_more_data: bool,
     ) {
-        if let Some(ticket) = self.ticket.take()
+        if let Some(ticket) = self.initial_ticket.take()
             && has_more_data
         {
-            self.renewal = Some(Renewal::start(
+            self.renewal = Some(TicketRenewal::start(
                 gateway,
                 object,
                 ticket,
@@ -123,14 +123,14 @@ impl VersionPin {
         gateway: &Gateway,
         object: &ObjectVersion,
         segments: &VecDeque<Segment>,
-    ) -> Option<Arc<Renewal>> {
-        let ticket = self.ticket.take()?;
+    ) -> Option<Arc<TicketRenewal>> {
+        let ticket = self.initial_ticket.take()?;
         let mut location = PinnedLocation {
             generation: 0,
-            segments: Some(BTreeMap::new()),
+            handle_segments: Some(BTreeMap::new()),
         };
         location.add_segments(segments);
-        Some(Renewal::start(gateway, object, ticket, location))
+        Some(TicketRenewal::start(gateway, object, ticket, location))
     }
 
     pub(super) fn generation(&self) -> u64 {
@@ -147,15 +147,16 @@ impl VersionPin {
     /// Whether a failed fetch at `offset` should be retried after a new lookup, because the data
     /// may have moved. True only if the ticket was renewed during the read, and never twice in a
     /// row for the same offset.
-    pub(super) fn take_retry(&mut self, offset: u64) -> bool {
+    pub(super) fn should_retry_fetch(&mut self, offset: u64) -> bool {
         self.generation() != self.initial_generation
-            && self.last_retry_offset.replace(offset) != Some(offset)
+            && self.last_retried_fetch_offset.replace(offset) != Some(offset)
     }
 
     /// Returns the byte range for a segment lookup. For a handle, the range extends to the end of
     /// the object, so that later reads can reuse the segments.
     pub(super) fn lookup_range(&self, (start, end): (u64, u64)) -> (u64, u64) {
-        let is_handle = |renewal: &Arc<Renewal>| renewal.location.lock().segments.is_some();
+        let is_handle =
+            |renewal: &Arc<TicketRenewal>| renewal.location.lock().handle_segments.is_some();
         if self.renewal.as_ref().is_some_and(is_handle) {
             (start, u64::MAX)
         } else {
@@ -167,7 +168,7 @@ impl VersionPin {
     /// `start` is not cached.
     pub(super) fn cached_segments(&self, (start, end): (u64, u64)) -> Option<VecDeque<Segment>> {
         let location = self.renewal.as_ref()?.location.lock();
-        let segments = location.segments.as_ref()?;
+        let segments = location.handle_segments.as_ref()?;
         let (first_offset, first_segment) = segments.range(..=start).next_back()?;
         (start < end && start < first_offset + u64::from(first_segment.extent.bytes)).then(|| {
             let segments_in_range = segments.range(*first_offset..end);
@@ -193,7 +194,7 @@ impl VersionPin {
     }
 }
 
-impl Renewal {
+impl TicketRenewal {
     fn start(
         gateway: &Gateway,
         object: &ObjectVersion,
@@ -210,7 +211,7 @@ impl Renewal {
     }
 }
 
-impl Drop for Renewal {
+impl Drop for TicketRenewal {
     fn drop(&mut self) {
         self.task.abort();
     }
@@ -222,12 +223,12 @@ async fn renew_while_current(
     mut ticket: ReadTicket,
     location: Arc<Mutex<PinnedLocation>>,
 ) {
-    let is_handle = location.lock().segments.is_some();
+    let is_handle = location.lock().handle_segments.is_some();
     let range = is_handle.then_some((0, u64::MAX));
     let start_generation = |segments: &[Segment]| {
         let mut location = location.lock();
         location.generation += 1;
-        location.segments = is_handle.then(BTreeMap::new);
+        location.handle_segments = is_handle.then(BTreeMap::new);
         location.add_segments(segments);
     };
     loop {
@@ -273,7 +274,7 @@ async fn renew_ticket(
         .query(&lease, object.group, query)
         .await?;
     Ok(match response.response {
-        IndexResponse::Object(Some(view)) if view.manifest.version == object.version_command_id => {
+        IndexResponse::Object(Some(view)) if view.manifest.version == object.created_by => {
             Some((ticket, view.segments))
         }
         _ => None,

@@ -4,7 +4,7 @@
 use super::ObjectReader;
 use super::buffer::ReadBuffer;
 use super::encrypted::KeyState;
-use super::pin::{Renewal, VersionPin};
+use super::pin::{TicketRenewal, VersionPin};
 use super::version::ObjectVersion;
 use crate::gateway::Gateway;
 use crate::memory::Flow;
@@ -19,8 +19,8 @@ pub(super) struct PinnedObject {
     gateway: Gateway,
     object: ObjectVersion,
     key_state: KeyState,
-    flow: Flow,
-    renewal: Arc<Renewal>,
+    memory_account: Flow,
+    renewal: Arc<TicketRenewal>,
 }
 
 impl PinnedObject {
@@ -35,7 +35,7 @@ impl PinnedObject {
                 KeyState::Unlocked(_) if !keeps_data_key => KeyState::Locked,
                 key_state => key_state,
             },
-            flow: reader.flow,
+            memory_account: reader.memory_account,
             renewal,
         })
     }
@@ -43,21 +43,21 @@ impl PinnedObject {
 
 impl PinnedBody for PinnedObject {
     fn read(&self, range @ (start, end): (u64, u64)) -> (Box<dyn BodyStream>, Transports) {
-        let version_pin = VersionPin::sharing(&self.renewal);
+        let version_pin = VersionPin::for_handle_read(&self.renewal);
         let mut reader = ObjectReader {
             gateway: self.gateway.clone(),
             object: self.object.clone(),
             segments: version_pin.cached_segments(range).unwrap_or_default(),
             are_segments_stale: false,
             delivered_offset: start,
-            position: start,
+            fetch_offset: start,
             end,
             key_state: self.key_state.clone(),
-            flow: self.flow,
+            memory_account: self.memory_account,
             max_step_bytes: STRIPE_DATA_BYTES_MAX,
             copy_end_offset: start,
             buffer: ReadBuffer::default(),
-            ready_at: Instant::now(),
+            buffer_ready_at: Instant::now(),
             parked_buffer: None,
             version_pin,
             direct_read: None,

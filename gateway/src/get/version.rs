@@ -8,9 +8,9 @@ use tenfour_types::{BucketId, CommandId, Level, MetaGroupId, ObjectKey, VersionI
 #[derive(Clone)]
 pub(super) struct ObjectVersion {
     pub(super) group: MetaGroupId,
-    bucket: BucketId,
+    bucket_id: BucketId,
     pub(super) key: ObjectKey,
-    pub(super) version_command_id: CommandId,
+    pub(super) created_by: CommandId,
     /// The S3 version id. Set only in versioned buckets.
     version_id: Option<VersionId>,
 }
@@ -20,24 +20,28 @@ impl ObjectVersion {
         group: MetaGroupId,
         authorization: &Authorization,
         key: &ObjectKey,
-        (version_command, version_id): (CommandId, VersionId),
+        (creating_command_id, version_id): (CommandId, VersionId),
     ) -> Self {
         let bucket = authorization.bucket.id;
-        let version_id = authorization.bucket.has_versions().then_some(version_id);
+        let version_id = authorization.bucket.is_versioned().then_some(version_id);
         Self {
             group,
-            bucket,
+            bucket_id: bucket,
             key: key.clone(),
-            version_command_id: version_command,
+            created_by: creating_command_id,
             version_id,
         }
     }
 
     /// Builds a query for the version's manifest and the first segments of `range`. The response
     /// shows whether the version still exists.
-    pub(super) fn manifest_query(&self, level: Level, range: Option<(u64, u64)>) -> IndexQuery {
-        let (bucket, key) = (self.bucket, self.key.clone());
-        if self.version_id.is_none() && level < OBJECT_VERSIONING_LEVEL {
+    pub(super) fn manifest_query(
+        &self,
+        feature_level: Level,
+        range: Option<(u64, u64)>,
+    ) -> IndexQuery {
+        let (bucket, key) = (self.bucket_id, self.key.clone());
+        if self.version_id.is_none() && feature_level < OBJECT_VERSIONING_LEVEL {
             return IndexQuery::Object { bucket, key, range };
         }
         IndexQuery::Version {
@@ -53,24 +57,24 @@ impl ObjectVersion {
 
     pub(super) fn pin_command(&self) -> IndexCommand {
         IndexCommand::PinVersion {
-            bucket: self.bucket,
+            bucket: self.bucket_id,
             key: self.key.clone(),
-            version: self.version_command_id,
+            version: self.created_by,
         }
     }
 
-    pub(super) fn unpin_command(&self, pin: CommandId) -> IndexCommand {
+    pub(super) fn unpin_command(&self, pin_command_id: CommandId) -> IndexCommand {
         IndexCommand::UnpinVersion {
-            bucket: self.bucket,
+            bucket: self.bucket_id,
             key: self.key.clone(),
-            version: self.version_command_id,
-            pin,
+            version: self.created_by,
+            pin: pin_command_id,
         }
     }
 
     /// Builds a query for the segments that cover `range`.
     pub(super) fn segments_query(&self, range: (u64, u64)) -> IndexQuery {
-        let (bucket, key, version) = (self.bucket, self.key.clone(), self.version_command_id);
+        let (bucket, key, version) = (self.bucket_id, self.key.clone(), self.created_by);
         match self.version_id {
             None => IndexQuery::Segments {
                 bucket,

@@ -17,7 +17,7 @@ pub use scheduler::BackupScheduler;
 use crate::fanout::write_stripe_shards;
 use crate::gateway::Gateway;
 use crate::stripe::{StripeBuilder, buffer_sizes};
-use series::{Series, load_lost_disks};
+use series::{SeriesStatus, load_lost_disks};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -29,9 +29,9 @@ use tenfour_metadata_client::api::{
 };
 use tenfour_metadata_client::backup::{
     Backup, Catalogue, GroupSnapshot, SealError, Sealer, chunk_bytes_max, chunk_stripe_id,
-    with_shape,
+    stripe_id_with_shape,
 };
-use tenfour_metadata_client::{Export, LogPositions, MetadataError};
+use tenfour_metadata_client::{Export, GroupLogIndexes, MetadataError};
 use tenfour_ops::now_ms;
 use tenfour_types::{DiskId, MetaGroupId, Shape, StripeId, Wire};
 use thiserror::Error;
@@ -51,7 +51,7 @@ pub enum BackupError {
     Store(String),
     /// A chunk could not be encrypted, which indicates a bug.
     #[error("failed to encrypt a backup chunk: {0}")]
-    Seal(#[from] SealError),
+    Encrypt(#[from] SealError),
 }
 
 impl BackupError {
@@ -60,7 +60,7 @@ impl BackupError {
         match self {
             Self::Metadata(error) => error.is_retryable(),
             Self::Rejected(_) | Self::Store(_) => true,
-            Self::Seal(_) => false,
+            Self::Encrypt(_) => false,
         }
     }
 }
@@ -71,12 +71,12 @@ impl Gateway {
     pub async fn back_up_metadata(&self) -> Result<BackupInfo, BackupError> {
         // Pass an unlimited retention, so that a manual backup expires no old ones. That is left to
         // the backup scheduler.
-        let series = Series::read(self, Duration::MAX).await?;
+        let series = SeriesStatus::read(self, Duration::MAX).await?;
         if let Some(backup) = self.back_up_incremental(&series).await? {
             return Ok(backup);
         }
         // Read the state again, because the incremental attempt may have used up a backup number.
-        let series = Series::read(self, Duration::MAX).await?;
+        let series = SeriesStatus::read(self, Duration::MAX).await?;
         self.back_up_full(&series, None, &AtomicU64::default())
             .await
     }
@@ -93,7 +93,7 @@ impl Gateway {
 
     /// Allocates a unique backup number. Fails if another backup has been started since the
     /// `last_known_number` in `command`. A crash leaves the allocated number unused.
-    async fn start_backup(&self, command: ClusterCommand) -> Result<u64, BackupError> {
+    async fn allocate_backup_number(&self, command: ClusterCommand) -> Result<u64, BackupError> {
         match self.metadata().cluster_command(command).await?? {
             ClusterSuccess::Backup(number) => Ok(number),
             _ => Err(MetadataError::Rejected(
@@ -108,13 +108,13 @@ impl Gateway {
     /// replica has trimmed those changes from its change log.
     async fn back_up_incremental(
         &self,
-        series: &Series,
+        series: &SeriesStatus,
     ) -> Result<Option<BackupInfo>, BackupError> {
         let Some((newest_backup, base_positions)) = series.increment_base() else {
             return Ok(None);
         };
         let backup_number = self
-            .start_backup(ClusterCommand::StartBackup {
+            .allocate_backup_number(ClusterCommand::StartBackup {
                 last_known_number: series.state.backups.last_started,
             })
             .await?;
@@ -133,7 +133,7 @@ impl Gateway {
         let backup = self.store_backup(pending_backup, exports, None).await?;
         // The next incremental backup needs only the changes made after this one.
         self.metadata()
-            .trim_change_logs(&backup_positions(&backup))
+            .trim_change_logs(&backup_log_indexes(&backup))
             .await;
         Ok(Some(backup))
     }
@@ -142,7 +142,7 @@ impl Gateway {
     /// `started_number` to the backup's number as soon as that is allocated.
     async fn back_up_full(
         &self,
-        series: &Series,
+        series: &SeriesStatus,
         rate_limit: Option<u64>,
         started_number: &AtomicU64,
     ) -> Result<BackupInfo, BackupError> {
@@ -150,7 +150,7 @@ impl Gateway {
             (series.state.backups.last_started, series.retention);
         if !series.supports_increments {
             let backup_number = self
-                .start_backup(ClusterCommand::StartBackup {
+                .allocate_backup_number(ClusterCommand::StartBackup {
                     last_known_number: last_started_number,
                 })
                 .await?;
@@ -176,7 +176,7 @@ impl Gateway {
         // take another full backup.
         let lost_disks = load_lost_disks(self).await?;
         let backup_number = self
-            .start_backup(ClusterCommand::StartFullBackup {
+            .allocate_backup_number(ClusterCommand::StartFullBackup {
                 last_known_number: last_started_number,
             })
             .await?;
@@ -217,7 +217,7 @@ impl Gateway {
             lost_disks,
             retention,
         } = pending_backup;
-        let taken_ms = now_ms();
+        let taken_at_ms = now_ms();
         // 1. Write the snapshots in chunks, and the catalogue last. A crash leaves chunks that no
         //    catalogue references.
         let mut writer = BackupWriter {
@@ -225,12 +225,12 @@ impl Gateway {
             sealer: Arc::new(Sealer::new(&self.shared.cluster_key, self.shared.cluster)),
             number,
             shape: self.metadata().map().shape(),
-            next_chunk: 1,
+            next_chunk_number: 1,
             max_bytes_per_second: rate_limit,
         };
         let base_positions = exports
             .iter()
-            .filter_map(|export| Some((export.group, export.since?)))
+            .filter_map(|export| Some((export.group, export.base_log_index?)))
             .collect();
         let mut snapshots = Vec::with_capacity(exports.len());
         for export in exports {
@@ -239,12 +239,12 @@ impl Gateway {
         let catalogue = Catalogue {
             cluster: self.shared.cluster,
             number,
-            created_ms: taken_ms,
+            created_ms: taken_at_ms,
             snapshots,
         };
         let backup = BackupInfo {
             number,
-            taken_ms,
+            taken_ms: taken_at_ms,
             bytes: catalogue.bytes(),
             applied: catalogue
                 .snapshots
@@ -260,8 +260,8 @@ impl Gateway {
                 },
             )
         } else {
-            let keep_from_ms =
-                taken_ms.saturating_sub(u64::try_from(retention.as_millis()).unwrap_or(u64::MAX));
+            let keep_from_ms = taken_at_ms
+                .saturating_sub(u64::try_from(retention.as_millis()).unwrap_or(u64::MAX));
             let finished_backup = FinishedBackup {
                 backup: backup.clone(),
                 series: series_id,
@@ -280,7 +280,7 @@ impl Gateway {
             )
         };
         writer
-            .write(chunk_stripe_id(number, 0), catalogue_bytes)
+            .write_chunk(chunk_stripe_id(number, 0), catalogue_bytes)
             .await?;
         // 2. Record the backup in metadata group 0. The backup is already restorable, so a crash
         //    here leaves a valid backup that `tenfour status` does not show.
@@ -311,7 +311,7 @@ struct PendingBackup {
 }
 
 /// Returns the Raft log index up to which a backup covers each metadata group other than group 0.
-fn backup_positions(backup: &BackupInfo) -> LogPositions {
+fn backup_log_indexes(backup: &BackupInfo) -> GroupLogIndexes {
     backup
         .applied
         .iter()
@@ -327,7 +327,7 @@ struct BackupWriter<'a> {
     number: u64,
     /// The stripe shape (number of data shards) used for every chunk.
     shape: Shape,
-    next_chunk: u64,
+    next_chunk_number: u64,
     max_bytes_per_second: Option<u64>,
 }
 
@@ -336,8 +336,8 @@ impl BackupWriter<'_> {
     async fn write_snapshot(&mut self, mut export: Export) -> Result<GroupSnapshot, BackupError> {
         let mut snapshot = GroupSnapshot {
             group: export.group,
-            applied: export.applied,
-            first_chunk: self.next_chunk,
+            applied: export.applied_index,
+            first_chunk: self.next_chunk_number,
             chunk_count: 0,
             bytes: 0,
         };
@@ -355,11 +355,14 @@ impl BackupWriter<'_> {
                     Duration::from_secs_f64(content.len() as f64 / rate_limit.max(1) as f64)
                 });
                 let next_write_at = Instant::now() + min_write_duration.unwrap_or_default();
-                self.write(chunk_stripe_id(self.number, self.next_chunk), content)
-                    .await?;
+                self.write_chunk(
+                    chunk_stripe_id(self.number, self.next_chunk_number),
+                    content,
+                )
+                .await?;
                 // Pace each chunk separately, so that a slow write is not followed by a burst.
                 sleep_until(next_write_at).await;
-                self.next_chunk += 1;
+                self.next_chunk_number += 1;
                 snapshot.chunk_count += 1;
             }
             if is_snapshot_exhausted {
@@ -369,8 +372,8 @@ impl BackupWriter<'_> {
     }
 
     /// Encrypts one chunk, and stores it durably.
-    async fn write(&self, chunk: StripeId, content: Vec<u8>) -> Result<(), BackupError> {
-        let stripe = with_shape(chunk, self.shape);
+    async fn write_chunk(&self, chunk: StripeId, content: Vec<u8>) -> Result<(), BackupError> {
+        let stripe = stripe_id_with_shape(chunk, self.shape);
         let sealer = Arc::clone(&self.sealer);
         let seal_task = tokio::task::spawn_blocking(move || sealer.seal(stripe, &content));
         let ciphertext = seal_task.await.map_err(|error| store_error(&error))??;

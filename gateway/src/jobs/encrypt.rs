@@ -15,7 +15,7 @@ use tenfour_metadata_client::api::IndexCommand;
 use tenfour_metadata_client::api::index::{EncryptedCopy, VersionEntry, VersionListEntry};
 use tenfour_ops::copy::RelaySource;
 use tenfour_ops::encryption::WriteEncryption;
-use tenfour_ops::encryption::bucket_default::Rule;
+use tenfour_ops::encryption::bucket_default::DefaultEncryptionRule;
 use tenfour_ops::listing::{self, PageRequest};
 use tenfour_ops::requester::AccessRequest;
 use tenfour_ops::transfer::{AuthorizedBucket, ReadError, ReadRange};
@@ -68,29 +68,31 @@ impl Gateway {
         mut on_progress: impl FnMut(&EncryptionProgress, &VersionEntry, Option<OpError>),
     ) -> Result<EncryptionProgress, OpError> {
         let level_check = self.metadata().require_level(ENCRYPT_IN_PLACE_LEVEL).await;
-        level_check.map_err(|error| OpError::LevelTooLow(error.to_string()))?;
+        level_check.map_err(|error| OpError::InsufficientFeatureLevel(error.to_string()))?;
         let config = self.refresh_config().await?;
         let bucket = access_request.resolve_bucket(self).await?;
-        let encryption_request = Rule::from_settings(&config.bucket_settings(bucket.id))
-            .unwrap_or_default()
-            .to_request();
+        let encryption_request =
+            DefaultEncryptionRule::from_settings(&config.bucket_settings(bucket.id))
+                .unwrap_or_default()
+                .to_request();
         let (started_at, mut progress) = (Instant::now(), EncryptionProgress::default());
         let page_request = PageRequest {
             prefix: scope.prefix.clone(),
             limit: LIST_KEYS_MAX as u32,
             ..PageRequest::default()
         };
-        let mut marker = scope.start_after.clone().map(|key| (key, None));
+        let mut list_marker = scope.start_after.clone().map(|key| (key, None));
         loop {
             let page =
-                listing::list_versions(self, access_request, &page_request, marker.clone()).await?;
+                listing::list_versions(self, access_request, &page_request, list_marker.clone())
+                    .await?;
             let is_last_page = !page.is_truncated || page.entries.is_empty();
             for entry in page.entries {
                 let VersionListEntry::Version(entry) = entry else {
                     continue;
                 };
-                let previous_marker =
-                    marker.replace((entry.key.clone(), Some(VersionRef::Id(entry.attributes.id))));
+                let previous_marker = list_marker
+                    .replace((entry.key.clone(), Some(VersionRef::Id(entry.attributes.id))));
                 if let Some((key, _)) = previous_marker
                     .filter(|(key, _)| *key != entry.key && progress.failed_versions == 0)
                 {
@@ -175,7 +177,7 @@ impl Gateway {
         let object_metadata = self
             .get_version(access_request, &key, Some(version), ReadRange::Head)
             .await?;
-        let source_command_id = object_metadata.manifest.version;
+        let plaintext_created_by = object_metadata.manifest.version;
         if object_metadata.attributes.encryption.is_some() {
             return Ok(false);
         }
@@ -198,7 +200,7 @@ impl Gateway {
             ));
         }
         while has_more {
-            let source_version = (source_command_id, object_metadata.attributes.id);
+            let source_version = (plaintext_created_by, object_metadata.attributes.id);
             let page = reading::list_parts(
                 self,
                 access_request,
@@ -226,8 +228,8 @@ impl Gateway {
             WriteEncryption::new(self, access_request, Some(encryption_request.clone())).await?;
         let encryption = write_encryption
             .encryption()
-            .ok_or_else(|| OpError::unexpected("a data key request"))?;
-        let authorizer = write_encryption.guard(access_request);
+            .ok_or_else(|| OpError::unexpected_response("a data key request"))?;
+        let authorizer = write_encryption.guard_authorizer(access_request);
         let authorization = self.authorize(&authorizer).await.map_err(ReadError::from)?;
         let bucket_id = authorization.bucket.id;
         let group = self.metadata().group_of(bucket_id, &key);
@@ -238,7 +240,7 @@ impl Gateway {
             let opened_object = self
                 .get_version(access_request, &key, Some(version), range)
                 .await?;
-            if opened_object.manifest.version != source_command_id {
+            if opened_object.manifest.version != plaintext_created_by {
                 return Err(OpError::PreconditionFailed);
             }
             let mut relay = RelaySource::new(
@@ -263,13 +265,13 @@ impl Gateway {
         }
 
         let DurableData {
-            tickets,
+            stripe_tickets: tickets,
             rows: stripes,
             extents,
             ..
         } = written_data;
         let encrypted_copy = EncryptedCopy {
-            source: source_command_id,
+            source: plaintext_created_by,
             encryption: encryption.clone(),
             extents,
             stripes,
@@ -280,7 +282,7 @@ impl Gateway {
             version,
             copy: encrypted_copy.clone(),
         };
-        self.commit_stripes(
+        self.commit_with_stripes(
             &authorizer,
             authorization,
             &key,

@@ -10,7 +10,7 @@ use tenfour_types::{BucketId, Scaled as _};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-const ASSIGNMENT_INTERVAL: Duration = Duration::from_secs(2);
+const ASSIGNMENT_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Delay before an import is retried after an outage of its source store or of this cluster.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
@@ -32,7 +32,7 @@ impl Gateway {
             let mut config_changes = gateway.metadata().watch_config();
             loop {
                 gateway.update_import_tasks(&mut tasks);
-                gateway.clear_deleted_buckets(&mut buckets_with_tombstones);
+                gateway.clear_tombstones_of_deleted_buckets(&mut buckets_with_tombstones);
                 if config_changes.changed().await.is_err() {
                     return;
                 }
@@ -65,7 +65,7 @@ impl Gateway {
     /// `known_buckets` holds the buckets that had import tombstones at the last call. Removes the
     /// tombstones of those that have since been deleted, and updates the set. Errors are only
     /// logged: bucket ids are not reused, so leftover tombstones only take up space.
-    fn clear_deleted_buckets(&self, known_buckets: &mut BTreeSet<BucketId>) {
+    fn clear_tombstones_of_deleted_buckets(&self, known_buckets: &mut BTreeSet<BucketId>) {
         let config = self.metadata().config();
         let buckets = config.buckets_with_document(TOMBSTONES_DOCUMENT);
         for bucket in std::mem::replace(known_buckets, buckets.keys().copied().collect()) {
@@ -96,18 +96,18 @@ impl Gateway {
         }
     }
 
-    /// Waits until the import is assigned to this gateway or, if `is_assigned` is false, until it
+    /// Waits until the import is assigned to this gateway or, if `should_be_assigned` is false, until it
     /// is not. The bucket's id selects a metadata group, and the import goes to that group's
     /// gateway. That spreads imports over the gateways.
-    async fn wait_for_assignment(&self, bucket: BucketId, is_assigned: bool) {
+    async fn wait_for_assignment(&self, bucket: BucketId, should_be_assigned: bool) {
         loop {
             let groups = self.metadata().index_groups();
             if let Some(&group) = groups.get(bucket.0 as usize % groups.len().max(1))
-                && self.is_assigned(group).await == Ok(is_assigned)
+                && self.is_assigned(group).await == Ok(should_be_assigned)
             {
                 return;
             }
-            sleep(ASSIGNMENT_INTERVAL.scaled()).await;
+            sleep(ASSIGNMENT_POLL_INTERVAL.scaled()).await;
         }
     }
 }

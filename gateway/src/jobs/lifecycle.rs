@@ -22,7 +22,7 @@ use std::time::Duration;
 use tenfour_metadata_client::MetadataError;
 use tenfour_metadata_client::api::index::{IMPORT_DOCUMENT, LifecycleScanProgress};
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
-use tenfour_ops::lifecycle::{RulesCache, midnight_before};
+use tenfour_ops::lifecycle::{RulesCache, round_down_to_midnight};
 use tenfour_types::{BucketId, MetaGroupId, Scaled};
 use thiserror::Error;
 use tokio::sync::Semaphore;
@@ -57,9 +57,9 @@ impl Gateway {
     pub fn start_lifecycle(&self) -> LifecycleTask {
         let scanner = LifecycleScanner {
             gateway: self.clone(),
-            day_length: self.shared.lifecycle_day,
+            day_length: self.shared.lifecycle_day_length,
             rules_cache: RulesCache::default(),
-            permits: Semaphore::new(CONCURRENT_SCANS_MAX),
+            scan_permits: Semaphore::new(CONCURRENT_SCANS_MAX),
         };
         LifecycleTask(tokio::spawn(async move { scanner.run().await }))
     }
@@ -82,7 +82,7 @@ struct LifecycleScanner {
     gateway: Gateway,
     day_length: Duration,
     rules_cache: RulesCache,
-    permits: Semaphore,
+    scan_permits: Semaphore,
 }
 
 impl LifecycleScanner {
@@ -138,21 +138,21 @@ impl LifecycleScanner {
         stall_detector: &mut StallDetector,
     ) -> Result<(), ScanError> {
         // The semaphore is closed only at shutdown.
-        let Ok(_permit) = self.permits.acquire().await else {
+        let Ok(_permit) = self.scan_permits.acquire().await else {
             return Ok(());
         };
-        let now_ms = self.cluster_time(group).await?;
+        let cluster_now_ms = self.cluster_time(group).await?;
         // If the local clock has passed midnight but cluster time has not, refresh cluster time for
         // the next poll. The local clock only triggers this refresh; it never decides what expires.
-        if now_ms < midnight_before(tenfour_ops::now_ms(), self.day_length) {
-            self.gateway.metadata().refresh_time().await;
+        if cluster_now_ms < round_down_to_midnight(tenfour_ops::now_ms(), self.day_length) {
+            self.gateway.metadata().request_time_update().await;
         }
-        if now_ms == 0 {
+        if cluster_now_ms == 0 {
             return Ok(());
         }
         let (saved_progress, midnight_ms) = (
             self.read_progress(group).await?,
-            midnight_before(now_ms, self.day_length),
+            round_down_to_midnight(cluster_now_ms, self.day_length),
         );
         if saved_progress.is_done && saved_progress.midnight_ms >= midnight_ms {
             return Ok(());
@@ -172,7 +172,7 @@ impl LifecycleScanner {
         } else {
             saved_progress
         };
-        DailyScan::new(self, group, is_assigned, now_ms, progress)
+        DailyScan::new(self, group, is_assigned, cluster_now_ms, progress)
             .run()
             .await
     }

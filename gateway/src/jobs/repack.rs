@@ -14,7 +14,7 @@
 use crate::commit::{CommitError, QueryError};
 use crate::gateway::Gateway;
 use crate::jobs::assignment::unexpected_response;
-use crate::pack::{PackHandle, PackedObject, SMALL_BYTES_MAX, SmallObject, is_full};
+use crate::pack::{PackHandle, PackedObject, SMALL_BYTES_MAX, SmallObject, fills_stripe};
 use futures::StreamExt as _;
 use futures::future::join_all;
 use std::collections::BTreeMap;
@@ -31,7 +31,7 @@ use tenfour_ops::counters::increment;
 use tenfour_ops::transfer::{
     AccessError, Authorize, AuthorizedBucket, BodyStream as _, ReadError, ReadRange, WriteError,
 };
-use tenfour_types::level::REPACKING;
+use tenfour_types::level::REPACKING_LEVEL;
 use tenfour_types::{BucketId, ChecksumKind, MetaGroupId, VersionRef};
 use thiserror::Error;
 use tokio::task::JoinHandle;
@@ -94,7 +94,7 @@ impl Gateway {
     /// Starts daily repacking of the groups assigned to this gateway. `backup_interval` is the
     /// interval of automatic metadata backups, or zero if they are disabled.
     pub fn start_repacking(&self, backup_interval: Duration) -> Repacker {
-        let (gateway, day_length) = (self.clone(), self.shared.lifecycle_day);
+        let (gateway, day_length) = (self.clone(), self.shared.lifecycle_day_length);
         Repacker(tokio::spawn(async move {
             let mut delay = day_length / START_DELAY_DAY_DIVISOR;
             loop {
@@ -120,7 +120,7 @@ impl Gateway {
     /// assigned to this gateway. Moving is also not allowed if a backup exists but automatic
     /// backups are disabled: that backup may never be superseded, and would point to the old, freed
     /// locations even for unchanged objects.
-    pub(super) async fn may_rewrite(
+    pub(super) async fn may_move_objects(
         &self,
         group: MetaGroupId,
         has_automatic_backups: bool,
@@ -135,8 +135,8 @@ impl Gateway {
         group: MetaGroupId,
         has_automatic_backups: bool,
     ) -> Result<(), MetadataError> {
-        if self.metadata().level() >= REPACKING
-            && self.may_rewrite(group, has_automatic_backups).await?
+        if self.metadata().level() >= REPACKING_LEVEL
+            && self.may_move_objects(group, has_automatic_backups).await?
         {
             let moved_count = self.repack(group).await?;
             tracing::debug!(%group, moved = moved_count, "repacked small objects");
@@ -147,7 +147,7 @@ impl Gateway {
     /// Repacks a metadata group's eligible small objects. Leftover objects that do not fill a
     /// stripe stay in place. Returns the number of objects moved.
     pub async fn repack(&self, group: MetaGroupId) -> Result<usize, MetadataError> {
-        let mut batches: BTreeMap<u32, Vec<Repackable>> = BTreeMap::new();
+        let mut batches_by_size_class: BTreeMap<u32, Vec<Repackable>> = BTreeMap::new();
         let (mut marker, mut moved_count) = (None, 0);
         loop {
             let started_at = Instant::now();
@@ -176,11 +176,11 @@ impl Gateway {
             for object in candidates {
                 // Batch objects of similar size (the same power of two), so that no object is too
                 // large for the batch's stripe.
-                let batch = batches
+                let batch = batches_by_size_class
                     .entry(object.extent.bytes.next_power_of_two())
                     .or_default();
                 batch.push(object);
-                if is_full(batch.iter().map(|object| object.extent.bytes as usize)) {
+                if fills_stripe(batch.iter().map(|object| object.extent.bytes as usize)) {
                     moved_count += self.repack_batch(group, batch).await;
                 }
             }
@@ -215,7 +215,7 @@ impl Gateway {
         let loaded_objects: Vec<(Repackable, SmallObject)> =
             reads.filter_map(std::future::ready).collect().await;
         let (objects, small_objects): (Vec<_>, Vec<_>) = loaded_objects.into_iter().unzip();
-        if !is_full(
+        if !fills_stripe(
             small_objects
                 .iter()
                 .map(|small_object| small_object.bytes.len()),
@@ -223,7 +223,7 @@ impl Gateway {
             *batch = objects;
             return 0;
         }
-        let handles = self.packer.write_together(group, small_objects);
+        let handles = self.packer.enqueue_together(group, small_objects);
         let commits = objects
             .into_iter()
             .zip(handles)
@@ -246,7 +246,7 @@ impl Gateway {
             .get_version(
                 &authorizer,
                 &object.key,
-                Some(version_ref(object)),
+                Some(version_ref_of(object)),
                 ReadRange::All,
             )
             .await?;
@@ -313,13 +313,13 @@ impl Gateway {
         let make_command = |bucket: &AuthorizedBucket, _| IndexCommand::Repack {
             bucket: bucket.id,
             key: object.key.clone(),
-            version: version_ref(object),
+            version: version_ref_of(object),
             from: vec![object.extent],
             to: vec![extent],
             stripes: vec![row.clone()],
         };
         let expected_bucket_id = Some(object.bucket);
-        self.commit_stripes(
+        self.commit_with_stripes(
             &authorizer,
             authorization,
             &object.key,
@@ -355,7 +355,7 @@ fn log_skipped(object: &Repackable, error: &RepackError) {
     );
 }
 
-fn version_ref(object: &Repackable) -> VersionRef {
+fn version_ref_of(object: &Repackable) -> VersionRef {
     if object.id.is_null() {
         VersionRef::Null
     } else {

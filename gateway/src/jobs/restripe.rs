@@ -65,13 +65,13 @@ impl Drop for Restriper {
 
 /// The result of a pass over a metadata group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct RestripeProgress {
+pub struct RestripePassResult {
     /// Versions that were copied, wholly or in part.
-    pub restriped: u64,
+    pub restriped_versions: u64,
     /// Versions that could not be copied.
-    pub failed: u64,
+    pub failed_versions: u64,
     /// Versions whose stripes are too wide, but that were skipped because they use SSE-C.
-    pub customer_keyed: u64,
+    pub skipped_sse_c_versions: u64,
     /// False if the pass stopped early, because the cluster changed or is short of space.
     pub is_complete: bool,
 }
@@ -85,7 +85,7 @@ enum VersionOutcome {
 
 /// A version that may need restriping.
 struct Candidate<'a> {
-    bucket: BucketId,
+    bucket_id: BucketId,
     key: ObjectKey,
     entry: &'a VersionEntry,
 }
@@ -102,7 +102,7 @@ impl Candidate<'_> {
 /// One part of a multipart object, or a whole single-part object. A unit was written by one
 /// request, so all its stripes have the same shape.
 struct RestripeUnit {
-    part: Option<u32>,
+    part_number: Option<u32>,
     offset: u64,
     size: u64,
     checksums: Vec<Checksum>,
@@ -145,23 +145,23 @@ impl Gateway {
         next_pass_at: &mut Option<Instant>,
         has_automatic_backups: bool,
     ) -> Result<(), MetadataError> {
-        let counts = match self.shape_counts(group).await? {
+        let counts = match self.query_shape_counts(group).await? {
             Some(counts) if next_pass_at.is_some() => counts,
-            _ => self.count_shapes(group).await?,
+            _ => self.finish_counting_shapes(group).await?,
         };
         let is_due = *next_pass_at.get_or_insert_with(Instant::now) <= Instant::now();
         if !is_due
             || counts.wider_than(shape) == 0
-            || !self.may_rewrite(group, has_automatic_backups).await?
+            || !self.may_move_objects(group, has_automatic_backups).await?
         {
             return Ok(());
         }
         let progress = self.restripe(group).await?;
         if progress.is_complete {
-            let RestripeProgress {
-                restriped,
-                failed,
-                customer_keyed,
+            let RestripePassResult {
+                restriped_versions: restriped,
+                failed_versions: failed,
+                skipped_sse_c_versions: customer_keyed,
                 ..
             } = progress;
             tracing::info!(%group, %shape, restriped, failed, sse_c = customer_keyed, "finished a restriping pass over a metadata group");
@@ -170,12 +170,15 @@ impl Gateway {
             } else {
                 1
             };
-            *next_pass_at = Some(Instant::now() + self.shared.lifecycle_day / day_divisor);
+            *next_pass_at = Some(Instant::now() + self.shared.lifecycle_day_length / day_divisor);
         }
         Ok(())
     }
 
-    async fn shape_counts(&self, group: MetaGroupId) -> Result<Option<ShapeCounts>, MetadataError> {
+    async fn query_shape_counts(
+        &self,
+        group: MetaGroupId,
+    ) -> Result<Option<ShapeCounts>, MetadataError> {
         match self
             .metadata()
             .query(group, IndexQuery::Shapes)
@@ -191,9 +194,12 @@ impl Gateway {
     /// already succeeds when only a few rows are left, because it counts those on the fly. One more
     /// command is therefore sent after the query first succeeds, so that the stored counts are
     /// complete.
-    async fn count_shapes(&self, group: MetaGroupId) -> Result<ShapeCounts, MetadataError> {
+    async fn finish_counting_shapes(
+        &self,
+        group: MetaGroupId,
+    ) -> Result<ShapeCounts, MetadataError> {
         loop {
-            let (started_at, counts) = (Instant::now(), self.shape_counts(group).await?);
+            let (started_at, counts) = (Instant::now(), self.query_shape_counts(group).await?);
             let envelope = Envelope {
                 id: CommandId {
                     lease: LeaseId(0),
@@ -215,12 +221,12 @@ impl Gateway {
 
     /// Copies a metadata group's objects into new stripes if their stripes are wider than the
     /// cluster's shape.
-    pub async fn restripe(&self, group: MetaGroupId) -> Result<RestripeProgress, MetadataError> {
-        let (shape, mut progress) = (self.metadata().map().shape(), RestripeProgress::default());
+    pub async fn restripe(&self, group: MetaGroupId) -> Result<RestripePassResult, MetadataError> {
+        let (shape, mut progress) = (self.metadata().map().shape(), RestripePassResult::default());
         let config = self.metadata().refresh_config().await?;
         let buckets: Vec<BucketId> = config.buckets.values().map(|bucket| bucket.id).collect();
         for bucket in buckets {
-            let (mut after, mut has_more) = (None, true);
+            let (mut list_marker, mut has_more) = (None, true);
             while has_more {
                 if !self.may_restripe_to(shape).await? {
                     return Ok(progress);
@@ -229,7 +235,7 @@ impl Gateway {
                     bucket,
                     prefix: String::new(),
                     delimiter: None,
-                    after: after.take(),
+                    after: list_marker.take(),
                     limit: VERSIONS_PER_PAGE,
                     with_tags: false,
                 };
@@ -242,12 +248,12 @@ impl Gateway {
                 let mut entries = Vec::new();
                 for entry in page.entries {
                     if let VersionListEntry::Version(entry) = entry {
-                        after =
+                        list_marker =
                             Some((entry.key.clone(), Some(VersionRef::Id(entry.attributes.id))));
                         entries.push(entry);
                     }
                 }
-                has_more = page.is_truncated && after.is_some();
+                has_more = page.is_truncated && list_marker.is_some();
                 let (small_entries, large_entries): (Vec<_>, Vec<_>) = entries
                     .into_iter()
                     .filter(|entry| entry.size > 0)
@@ -263,7 +269,7 @@ impl Gateway {
                 }
             }
         }
-        Ok(RestripeProgress {
+        Ok(RestripePassResult {
             is_complete: true,
             ..progress
         })
@@ -283,7 +289,7 @@ impl Gateway {
         bucket: BucketId,
         entries: Vec<VersionEntry>,
         shape: Shape,
-        progress: &mut RestripeProgress,
+        progress: &mut RestripePassResult,
     ) {
         let started_at = Instant::now();
         let copies = entries.into_iter().map(|entry| async move {
@@ -297,9 +303,9 @@ impl Gateway {
         while let Some(result) = results.next().await {
             match result {
                 Ok(VersionOutcome::Unchanged) => {}
-                Ok(VersionOutcome::Restriped) => progress.restriped += 1,
-                Ok(VersionOutcome::SkippedSseC) => progress.customer_keyed += 1,
-                Err(_) => progress.failed += 1,
+                Ok(VersionOutcome::Restriped) => progress.restriped_versions += 1,
+                Ok(VersionOutcome::SkippedSseC) => progress.skipped_sse_c_versions += 1,
+                Err(_) => progress.failed_versions += 1,
             }
         }
         sleep(started_at.elapsed()).await;
@@ -313,8 +319,14 @@ impl Gateway {
     ) -> Result<VersionOutcome, OpError> {
         let key =
             ObjectKey::new(&entry.key).map_err(|error| OpError::Invalid(error.to_string()))?;
-        let (candidate, mut outcome) =
-            (Candidate { bucket, key, entry }, VersionOutcome::Unchanged);
+        let (candidate, mut outcome) = (
+            Candidate {
+                bucket_id: bucket,
+                key,
+                entry,
+            },
+            VersionOutcome::Unchanged,
+        );
         for unit in self.list_units(&candidate).await? {
             let query = IndexQuery::VersionSegments {
                 bucket,
@@ -323,7 +335,8 @@ impl Gateway {
                 id: entry.attributes.id,
                 range: (unit.offset, unit.offset + 1),
             };
-            let IndexResponse::Segments(segments) = self.query_group_of(&candidate, query).await?
+            let IndexResponse::Segments(segments) =
+                self.query_candidate_group(&candidate, query).await?
             else {
                 return Err(unexpected_response().into());
             };
@@ -345,12 +358,14 @@ impl Gateway {
         Ok(outcome)
     }
 
-    async fn query_group_of(
+    async fn query_candidate_group(
         &self,
         candidate: &Candidate<'_>,
         query: IndexQuery,
     ) -> Result<IndexResponse, MetadataError> {
-        let group = self.metadata().group_of(candidate.bucket, &candidate.key);
+        let group = self
+            .metadata()
+            .group_of(candidate.bucket_id, &candidate.key);
         Ok(self.metadata().query(group, query).await?.response)
     }
 
@@ -360,24 +375,31 @@ impl Gateway {
         &self,
         candidate: &Candidate<'_>,
     ) -> Result<Vec<RestripeUnit>, MetadataError> {
-        let (Candidate { bucket, key, entry }, mut units) = (candidate, Vec::<RestripeUnit>::new());
+        let (
+            Candidate {
+                bucket_id: bucket,
+                key,
+                entry,
+            },
+            mut units,
+        ) = (candidate, Vec::<RestripeUnit>::new());
         loop {
             let query = IndexQuery::ObjectParts {
                 bucket: *bucket,
                 key: key.clone(),
                 version: entry.version,
                 id: entry.attributes.id,
-                after: units.last().and_then(|unit| unit.part).unwrap_or(0),
+                after: units.last().and_then(|unit| unit.part_number).unwrap_or(0),
                 limit: LIST_KEYS_MAX as u32,
             };
-            let page = match self.query_group_of(candidate, query).await? {
+            let page = match self.query_candidate_group(candidate, query).await? {
                 IndexResponse::ObjectParts(Some(page)) => page,
                 IndexResponse::ObjectParts(None) => return Ok(Vec::new()),
                 _ => return Err(unexpected_response()),
             };
             for part in page.parts {
                 units.push(RestripeUnit {
-                    part: Some(part.number),
+                    part_number: Some(part.number),
                     offset: units.last().map_or(0, |unit| unit.offset + unit.size),
                     size: part.size,
                     checksums: part.checksums,
@@ -385,7 +407,7 @@ impl Gateway {
             }
             if units.is_empty() {
                 units.push(RestripeUnit {
-                    part: None,
+                    part_number: None,
                     offset: 0,
                     size: entry.size,
                     checksums: Vec::new(),
@@ -402,7 +424,14 @@ impl Gateway {
         candidate: &Candidate<'_>,
         unit: RestripeUnit,
     ) -> Result<(), OpError> {
-        let (Candidate { bucket, key, entry }, version) = (candidate, candidate.version());
+        let (
+            Candidate {
+                bucket_id: bucket,
+                key,
+                entry,
+            },
+            version,
+        ) = (candidate, candidate.version());
         let access = InternalAccess(*bucket);
         let range = ReadRange::From(unit.offset, Some(unit.offset + unit.size));
         let mut object = self.get_version(&access, key, Some(version), range).await?;
@@ -420,7 +449,7 @@ impl Gateway {
             object.body.unlock(unwrapped_key.clone());
             data_key = Some(unwrapped_key);
         }
-        let checksums = match unit.part {
+        let checksums = match unit.part_number {
             Some(_) => unit.checksums,
             None => object.manifest.checksums.clone(),
         };
@@ -440,7 +469,7 @@ impl Gateway {
             return Err(OpError::ChecksumMismatch("checksum"));
         }
         let DurableData {
-            tickets,
+            stripe_tickets: tickets,
             rows,
             extents,
             batch: _batch,
@@ -448,7 +477,7 @@ impl Gateway {
         } = data;
         let copy = RestripedCopy {
             source: entry.version,
-            part: unit.part,
+            part: unit.part_number,
             extents,
             stripes: rows,
         };
@@ -459,7 +488,7 @@ impl Gateway {
             copy: copy.clone(),
         };
         let authorization = self.authorize(&access).await.map_err(ReadError::from)?;
-        self.commit_stripes(
+        self.commit_with_stripes(
             &access,
             authorization,
             key,
@@ -480,7 +509,7 @@ fn is_cluster_stable(map: &ClusterMap) -> bool {
         && map
             .tolerance(map.shape())
             .is_some_and(|tolerance| tolerance.nodes >= map.intended_node_tolerance())
-        && map.groups_at_full_width() == map.groups.len()
+        && map.healthy_group_count() == map.groups.len()
 }
 
 /// An object's data, to be rewritten and encrypted with the object's existing data key, if any.

@@ -26,7 +26,7 @@ pub(crate) struct PooledBuffer {
     memory: Box<[u8]>,
     filled_bytes: usize,
     pool: Option<BufferPool>,
-    is_cross_thread: bool,
+    is_read_by_other_thread: bool,
 }
 
 impl BufferPool {
@@ -60,7 +60,7 @@ impl BufferPool {
             memory,
             filled_bytes: 0,
             pool: is_poolable.then(|| self.clone()),
-            is_cross_thread: false,
+            is_read_by_other_thread: false,
         }
     }
 }
@@ -82,7 +82,7 @@ impl PooledBuffer {
     /// Marks that another thread will read the buffer. The buffer is then reused as late as
     /// possible, because writing to memory that is in another core's cache is slow.
     pub(crate) fn mark_cross_thread(mut self) -> Self {
-        self.is_cross_thread = true;
+        self.is_read_by_other_thread = true;
         self
     }
 
@@ -103,7 +103,7 @@ impl Drop for PooledBuffer {
         let mut idle_buffers = pool.idle_buffers.lock();
         if (idle_buffers.len() + 1) * pool.buffer_bytes <= IDLE_BYTES_MAX {
             let memory = std::mem::take(&mut self.memory);
-            if self.is_cross_thread {
+            if self.is_read_by_other_thread {
                 idle_buffers.push_front(memory);
             } else {
                 idle_buffers.push_back(memory);

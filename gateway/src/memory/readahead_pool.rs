@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 /// Minimum age of an entry before it can be evicted. Otherwise active readers would gather the same
 /// stripe repeatedly.
-const MIN_RETENTION: Duration = Duration::from_secs(1);
+const MIN_AGE_BEFORE_EVICTION: Duration = Duration::from_secs(1);
 
 /// Buffered data that a reader can gather again.
 pub(crate) trait Readahead: Send + 'static {
@@ -58,7 +58,7 @@ impl Default for ReadaheadPool {
     fn default() -> Self {
         Self {
             entries: Mutex::default(),
-            min_retention: MIN_RETENTION.scaled(),
+            min_retention: MIN_AGE_BEFORE_EVICTION.scaled(),
         }
     }
 }
@@ -84,7 +84,7 @@ impl ReadaheadPool {
     }
 
     /// Evicts the oldest entry if it is old enough, and returns its size in bytes.
-    pub(crate) fn reclaim_oldest(&self) -> Option<usize> {
+    pub(crate) fn evict_oldest(&self) -> Option<usize> {
         let oldest_entry = {
             let mut entries = self.entries.lock();
             let oldest_entry = entries.entries_by_age.first_entry()?;
@@ -125,15 +125,15 @@ mod tests {
         let now = Instant::now();
         drop(pool.put(0_u32, now));
         let handle = pool.put(1_u32, now);
-        assert_eq!(pool.reclaim_oldest(), None);
+        assert_eq!(pool.evict_oldest(), None);
         assert_eq!(handle.take(), Some(1));
         let [new_entry, hour_old_entry, oldest_entry] =
             [0, 1, 2].map(|hours: u32| pool.put(hours, now - hours * one_hour));
         assert_eq!(
             (
-                pool.reclaim_oldest(),
-                pool.reclaim_oldest(),
-                pool.reclaim_oldest()
+                pool.evict_oldest(),
+                pool.evict_oldest(),
+                pool.evict_oldest()
             ),
             (Some(2), Some(1), None)
         );

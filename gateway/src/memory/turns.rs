@@ -18,19 +18,19 @@ const SMALL_BYTES_MAX: usize = 2 << 20;
 pub(crate) struct Flow(usize);
 
 impl Flow {
-    pub(crate) fn of(account: &str) -> Self {
+    pub(crate) fn for_account(account: &str) -> Self {
         let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(account);
         Self(hash as usize % FLOW_COUNT)
     }
 }
 
-pub(super) struct Turns {
+pub(super) struct FairLock {
     /// Two locks per flow: one for small requests and one for large requests.
     flow_locks: Box<[[Mutex<()>; 2]]>,
     shared_lock: Mutex<()>,
 }
 
-impl Turns {
+impl FairLock {
     pub(super) fn new() -> Self {
         Self {
             flow_locks: (0..FLOW_COUNT).map(|_| Default::default()).collect(),
@@ -55,7 +55,7 @@ mod tests {
 
     #[tokio::test]
     async fn backlog_of_one_user_delays_others_by_one_turn() {
-        let (turns, service_order) = (Turns::new(), parking_lot::Mutex::new(Vec::new()));
+        let (turns, service_order) = (FairLock::new(), parking_lot::Mutex::new(Vec::new()));
         let large_bytes = 10 << 20;
         let requests = [
             ("a1", "a", large_bytes),
@@ -67,7 +67,7 @@ mod tests {
         ];
         let first_turn = turns.take(Flow::default(), 0).await;
         let waiters = join_all(requests.map(async |(name, user, bytes)| {
-            let _turn = turns.take(Flow::of(user), bytes).await;
+            let _turn = turns.take(Flow::for_account(user), bytes).await;
             service_order.lock().push(name);
             tokio::task::yield_now().await;
         }));

@@ -32,7 +32,7 @@ struct CreditTable {
 }
 
 struct NodeCredits {
-    link_state: LinkState,
+    link_state: ConnectionState,
     /// Number of slots that the node granted on its last connection.
     slot_count: usize,
     /// The free slots, as slot number and remote memory address, used in FIFO order. Nodes that run
@@ -42,14 +42,14 @@ struct NodeCredits {
     free_slots: VecDeque<(u16, Remote)>,
 }
 
-enum LinkState {
+enum ConnectionState {
     Connected(Arc<Link>),
     /// The node is connected only on demand, and currently has no connection or free slots. A
     /// request for its slots starts the connection.
     Dormant(Arc<Dormancy>),
 }
 
-impl LinkState {
+impl ConnectionState {
     fn is_connected_via(&self, link: &Link) -> bool {
         matches!(self, Self::Connected(current_link) if current_link.id() == link.id())
     }
@@ -61,9 +61,9 @@ type Allocation = (oneshot::Sender<Vec<Credit>>, Vec<Credit>);
 /// The right to write once to one of a node's staging slots.
 pub(crate) struct Credit {
     link: Arc<Link>,
-    slot: u16,
-    remote: Remote,
-    owner: Option<Arc<Credits>>,
+    slot_number: u16,
+    slot_memory: Remote,
+    return_to_on_drop: Option<Arc<Credits>>,
 }
 
 /// A requested node is not connected, or now has fewer slots than were requested.
@@ -86,7 +86,7 @@ impl Credits {
             }
             for node in nodes {
                 if let Some(NodeCredits {
-                    link_state: LinkState::Dormant(dormancy),
+                    link_state: ConnectionState::Dormant(dormancy),
                     ..
                 }) = table.nodes.get(node)
                 {
@@ -94,14 +94,14 @@ impl Credits {
                 }
             }
             (
-                table.queue.join(nodes, sender),
+                table.queue.enqueue(nodes, sender),
                 table.serve_waiters(self, nodes.to_vec()),
             )
         };
         deliver_credits(allocations);
         let _guard = QueueGuard {
             credits: self,
-            ticket,
+            queue_ticket: ticket,
         };
         receiver.await.map_err(|_| NodeUnavailable)
     }
@@ -128,7 +128,7 @@ impl Credits {
             table.nodes.insert(
                 node,
                 NodeCredits {
-                    link_state: LinkState::Connected(link),
+                    link_state: ConnectionState::Connected(link),
                     slot_count: slots.len(),
                     free_slots,
                 },
@@ -149,7 +149,7 @@ impl Credits {
             .nodes
             .get(&node)
             .map_or(0, |node_credits| node_credits.slot_count);
-        let link_state = LinkState::Dormant(Arc::clone(dormancy));
+        let link_state = ConnectionState::Dormant(Arc::clone(dormancy));
         table.nodes.insert(
             node,
             NodeCredits {
@@ -163,16 +163,20 @@ impl Credits {
 
     /// Fails the requests that wait for the slots of a closed connection, which may unblock
     /// requests queued behind them. Does nothing if the node already has a newer connection.
-    pub(super) fn close(self: &Arc<Self>, link: &Link) {
+    pub(super) fn handle_connection_closed(self: &Arc<Self>, link: &Link) {
         self.remove_node(link.node(), |state| state.is_connected_via(link));
     }
 
     /// Handles a failure to connect to a dormant node, in the same way as a closed connection.
     pub(super) fn handle_wake_failure(self: &Arc<Self>, node: NodeId) {
-        self.remove_node(node, |state| matches!(state, LinkState::Dormant(_)));
+        self.remove_node(node, |state| matches!(state, ConnectionState::Dormant(_)));
     }
 
-    fn remove_node(self: &Arc<Self>, node: NodeId, should_remove: impl Fn(&LinkState) -> bool) {
+    fn remove_node(
+        self: &Arc<Self>,
+        node: NodeId,
+        should_remove: impl Fn(&ConnectionState) -> bool,
+    ) {
         let allocations = {
             let mut table = self.table.lock();
             if !table
@@ -187,7 +191,7 @@ impl Credits {
             while let Some(entry) = table
                 .queue
                 .first_ticket(node)
-                .and_then(|ticket| table.queue.leave(ticket))
+                .and_then(|ticket| table.queue.remove_waiter(ticket))
             {
                 changed_nodes.extend(entry.nodes);
             }
@@ -227,14 +231,14 @@ impl Credits {
 /// A position in the wait queue. Dropping it may unblock later waiters.
 struct QueueGuard<'a> {
     credits: &'a Arc<Credits>,
-    ticket: u64,
+    queue_ticket: u64,
 }
 
 impl Drop for QueueGuard<'_> {
     fn drop(&mut self) {
         let allocations = {
             let mut table = self.credits.table.lock();
-            let Some(cancelled_entry) = table.queue.leave(self.ticket) else {
+            let Some(cancelled_entry) = table.queue.remove_waiter(self.queue_ticket) else {
                 return;
             };
             table.serve_waiters(self.credits, cancelled_entry.nodes)
@@ -266,10 +270,10 @@ impl CreditTable {
                 continue;
             };
             let credits = take_credits(&mut self.nodes, nodes, owner);
-            if credits.is_none() && self.has_slots_for(nodes) {
+            if credits.is_none() && self.has_enough_total_slots(nodes) {
                 continue;
             }
-            if let Some(entry) = self.queue.leave(ticket) {
+            if let Some(entry) = self.queue.remove_waiter(ticket) {
                 allocations.extend(credits.map(|credits| (entry.waiter, credits)));
                 changed_nodes.extend(entry.nodes);
             }
@@ -279,13 +283,12 @@ impl CreditTable {
 
     /// Returns whether each node has at least as many slots as requested, free or not. After a
     /// reconnect, a node may grant fewer slots than before.
-    fn has_slots_for(&self, nodes: &[NodeId]) -> bool {
+    fn has_enough_total_slots(&self, nodes: &[NodeId]) -> bool {
         nodes.iter().all(|node| {
             let requested_slots = nodes.iter().filter(|other| *other == node).count();
-            let node_credits = self
-                .nodes
-                .get(node)
-                .filter(|node_credits| matches!(node_credits.link_state, LinkState::Connected(_)));
+            let node_credits = self.nodes.get(node).filter(|node_credits| {
+                matches!(node_credits.link_state, ConnectionState::Connected(_))
+            });
             node_credits.is_none_or(|node_credits| requested_slots <= node_credits.slot_count)
         })
     }
@@ -315,15 +318,15 @@ fn take_credits(
         .iter()
         .map(|node| {
             let node_credits = credits_by_node.get_mut(node)?;
-            let LinkState::Connected(link) = &node_credits.link_state else {
+            let ConnectionState::Connected(link) = &node_credits.link_state else {
                 return None;
             };
             let (slot, remote) = node_credits.free_slots.pop_front()?;
             Some(Credit {
                 link: link.clone(),
-                slot,
-                remote,
-                owner: Some(owner.clone()),
+                slot_number: slot,
+                slot_memory: remote,
+                return_to_on_drop: Some(owner.clone()),
             })
         })
         .collect()
@@ -347,12 +350,12 @@ impl Credit {
     ) -> Result<(), NodeError> {
         match self
             .link
-            .store(disk, self.slot, self.remote, record, inbox, tag)
+            .store(disk, self.slot_number, self.slot_memory, record, inbox, tag)
         {
             // Nothing was posted, so the slot is unused, and dropping `self` returns it.
             Err(failure @ NodeError::Busy) => Err(failure),
             result => {
-                self.owner = None;
+                self.return_to_on_drop = None;
                 result
             }
         }
@@ -361,8 +364,8 @@ impl Credit {
 
 impl Drop for Credit {
     fn drop(&mut self) {
-        if let Some(owner) = self.owner.take() {
-            owner.release_slot(&self.link, self.slot, self.remote);
+        if let Some(owner) = self.return_to_on_drop.take() {
+            owner.release_slot(&self.link, self.slot_number, self.slot_memory);
         }
     }
 }
@@ -417,7 +420,7 @@ mod tests {
         let mut used_slots = Vec::new();
         for _ in 0..6 {
             let acquired_credits = credits.acquire_all(&[NodeId(1)]).await.unwrap();
-            used_slots.extend(acquired_credits.iter().map(|credit| credit.slot));
+            used_slots.extend(acquired_credits.iter().map(|credit| credit.slot_number));
         }
         assert_eq!(used_slots, [0, 1, 2, 0, 1, 2]);
     }
@@ -449,7 +452,7 @@ mod tests {
         assert!(poll!(&mut third_waiter).is_pending());
         drop(first_waiter);
         assert!(poll!(&mut third_waiter).is_pending());
-        credits.close(&first_link);
+        credits.handle_connection_closed(&first_link);
         assert!(matches!(
             poll!(&mut second_waiter),
             Poll::Ready(Err(NodeUnavailable))
@@ -510,7 +513,7 @@ mod tests {
         drop(waiter.await.unwrap());
         assert!(credits.set_dormant(NodeId(1), &dormancy));
         assert_eq!(credits.slot_count(NodeId(1)), 1);
-        credits.close(&link);
+        credits.handle_connection_closed(&link);
         let mut one_slot_request = pin!(credits.acquire_all(&[NodeId(1)]));
         assert!(
             poll!(&mut one_slot_request).is_pending(),

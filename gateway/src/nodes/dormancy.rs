@@ -52,7 +52,7 @@ impl Dormancy {
 
     /// Ends the dormancy, once connecting has succeeded or failed. Returns whether the node was
     /// dormant or waking.
-    pub(super) fn leave(&self) -> bool {
+    pub(super) fn mark_awake(&self) -> bool {
         let was_dormant: bool =
             std::mem::replace(&mut *self.state.lock(), State::Awake) != State::Awake;
         if was_dormant {
@@ -77,12 +77,12 @@ impl Dormancy {
         }
     }
 
-    pub(super) fn is_dormant(&self) -> bool {
+    pub(super) fn is_dormant_or_waking(&self) -> bool {
         *self.state.lock() != State::Awake
     }
 
     /// Whether the node was woken more than `threshold` ago and is still not connected.
-    pub(super) fn is_late(&self, threshold: Duration) -> bool {
+    pub(super) fn is_slow_to_connect(&self, threshold: Duration) -> bool {
         matches!(*self.state.lock(), State::Waking(woken_at) if woken_at.elapsed() > threshold)
     }
 }
@@ -100,23 +100,27 @@ mod tests {
         let dormancy = Dormancy::new(&dormant_count);
         dormancy.wake();
         assert!(
-            !dormancy.is_dormant() && poll!(pin!(dormancy.wait_until_woken())).is_ready(),
+            !dormancy.is_dormant_or_waking() && poll!(pin!(dormancy.wait_until_woken())).is_ready(),
             "a new node must not be dormant"
         );
         dormancy.mark_dormant();
         dormancy.mark_dormant();
         assert_eq!(dormant_count.load(Ordering::Relaxed), 1);
         let mut wake_future = pin!(dormancy.wait_until_woken());
-        assert!(poll!(&mut wake_future).is_pending() && !dormancy.is_late(Duration::ZERO));
+        assert!(
+            poll!(&mut wake_future).is_pending() && !dormancy.is_slow_to_connect(Duration::ZERO)
+        );
         dormancy.wake();
         dormancy.wake();
-        assert!(poll!(&mut wake_future).is_ready() && dormancy.is_dormant());
+        assert!(poll!(&mut wake_future).is_ready() && dormancy.is_dormant_or_waking());
         sleep(Duration::from_millis(2)).await;
         assert!(
-            dormancy.is_late(Duration::from_millis(1))
-                && !dormancy.is_late(Duration::from_secs(60))
+            dormancy.is_slow_to_connect(Duration::from_millis(1))
+                && !dormancy.is_slow_to_connect(Duration::from_secs(60))
         );
-        assert!(dormancy.leave() && !dormancy.leave() && !dormancy.is_dormant());
+        assert!(
+            dormancy.mark_awake() && !dormancy.mark_awake() && !dormancy.is_dormant_or_waking()
+        );
         assert_eq!(dormant_count.load(Ordering::Relaxed), 0);
     }
 }

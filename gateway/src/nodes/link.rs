@@ -24,10 +24,10 @@ use tenfour_rdma::{
     Buffer, Completion, Connection, Frozen, Grant, OperationError, Provider, Remote,
     WHILE_CONNECTED,
 };
-use tenfour_types::direct::{ClientAccess, DeliveryError};
+use tenfour_types::direct::{DeliveryError, DirectReadSupport};
 use tenfour_types::level::VERIFY_AT_READER_LEVEL;
 use tenfour_types::shard_service::{
-    BlockRange, FromNode, ShardError, ShardRef, ShardTable, ToNode,
+    BlockRange, FromNode, ShardChecksums, ShardError, ShardRef, ToNode,
 };
 use tenfour_types::{DiskId, Epoch, Level, NodeId, Wire};
 use tokio::sync::{oneshot, watch};
@@ -62,33 +62,33 @@ pub(crate) struct StoreResponse {
 /// to verify it.
 pub(crate) struct FetchResponse {
     pub(crate) tag: usize,
-    pub(crate) result: Result<(Grant, ShardTable), NodeError>,
+    pub(crate) result: Result<(Grant, ShardChecksums), NodeError>,
 }
 
 /// The response to [`Link::fetch_many`]: the memory that the node wrote to, and a result for each
 /// range. `None` if the connection failed.
 pub(crate) struct FetchManyResponse {
     pub(crate) tag: usize,
-    pub(crate) result: Option<(Grant, Vec<Result<ShardTable, ShardError>>)>,
+    pub(crate) result: Option<(Grant, Vec<Result<ShardChecksums, ShardError>>)>,
 }
 
 pub(crate) struct Link {
     node: NodeId,
     connection: Connection,
-    state: Mutex<State>,
-    client_access: watch::Sender<Option<Arc<ClientAccess>>>,
+    state: Mutex<RequestTable>,
+    client_access: watch::Sender<Option<Arc<DirectReadSupport>>>,
     has_requested_client_access: AtomicBool,
 }
 
-struct State {
-    stores: HashMap<u16, PendingStore>,
-    requests: HashMap<u32, PendingRequest>,
+struct RequestTable {
+    stores_by_slot: HashMap<u16, PendingStore>,
+    requests_by_id: HashMap<u32, PendingRequest>,
     deliveries: HashMap<u32, PendingDelivery>,
     last_request_id: u32,
-    outstanding_requests: OutstandingRequests,
+    lateness_tracker: OutstandingRequests,
     /// Time of the last request other than a probe.
-    last_used: Instant,
-    is_probing: bool,
+    last_used_at: Instant,
+    is_probe_outstanding: bool,
     is_closed: bool,
 }
 
@@ -143,14 +143,14 @@ pub(super) enum ResponseLatency {
 impl Link {
     /// `slot_count` is the number of staging slots that the node granted.
     pub(super) fn new(node: NodeId, connection: Connection, slot_count: usize) -> Self {
-        let state = State {
-            stores: HashMap::new(),
-            requests: HashMap::new(),
+        let state = RequestTable {
+            stores_by_slot: HashMap::new(),
+            requests_by_id: HashMap::new(),
             deliveries: HashMap::new(),
             last_request_id: 0,
-            outstanding_requests: OutstandingRequests::new(slot_count),
-            last_used: Instant::now(),
-            is_probing: false,
+            lateness_tracker: OutstandingRequests::new(slot_count),
+            last_used_at: Instant::now(),
+            is_probe_outstanding: false,
             is_closed: false,
         };
         Self {
@@ -173,12 +173,14 @@ impl Link {
     /// Whether no requests are outstanding.
     pub(super) fn is_idle(&self) -> bool {
         let state = self.state.lock();
-        state.stores.is_empty() && state.requests.is_empty() && state.deliveries.is_empty()
+        state.stores_by_slot.is_empty()
+            && state.requests_by_id.is_empty()
+            && state.deliveries.is_empty()
     }
 
     /// Whether the link is idle and has not been used for `threshold`.
-    pub(super) fn is_unused(&self, threshold: Duration) -> bool {
-        self.is_idle() && self.state.lock().last_used.elapsed() >= threshold
+    pub(super) fn is_unused_for(&self, threshold: Duration) -> bool {
+        self.is_idle() && self.state.lock().last_used_at.elapsed() >= threshold
     }
 
     pub(super) fn id(&self) -> u64 {
@@ -194,7 +196,7 @@ impl Link {
     pub(super) fn lateness(&self, threshold: Duration, include_stores: bool) -> Lateness {
         self.state
             .lock()
-            .outstanding_requests
+            .lateness_tracker
             .lateness(threshold, include_stores, Instant::now())
     }
 
@@ -202,7 +204,7 @@ impl Link {
     pub(super) fn is_silent(&self, threshold: Duration) -> bool {
         self.state
             .lock()
-            .outstanding_requests
+            .lateness_tracker
             .is_silent(threshold, Instant::now())
     }
 
@@ -212,7 +214,7 @@ impl Link {
         &self,
         disk: DiskId,
         slot: u16,
-        remote: Remote,
+        slot_memory: Remote,
         record: Frozen,
         inbox: &Arc<Inbox<StoreResponse>>,
         tag: usize,
@@ -220,11 +222,11 @@ impl Link {
         let now = Instant::now();
         {
             let mut state = self.state.lock();
-            state.check_alive()?;
+            state.check_not_closed()?;
             state
-                .outstanding_requests
+                .lateness_tracker
                 .record_request(RequestKind::Store(disk), now);
-            state.last_used = now;
+            state.last_used_at = now;
             let store = PendingStore {
                 disk,
                 inbox: inbox.clone(),
@@ -232,17 +234,17 @@ impl Link {
                 sent_at: now,
                 _completion: None,
             };
-            state.stores.insert(slot, store);
+            state.stores_by_slot.insert(slot, store);
         }
         // `None` means that the connection's send queue is full, which happens only if the node has
         // stopped receiving.
         let post_result = self
             .connection
-            .post_write(record, remote, Some(u32::from(slot)))
+            .post_write(record, slot_memory, Some(u32::from(slot)))
             .now_or_never();
         let failure = match post_result {
             Some(Ok(completion)) => {
-                if let Some(store) = self.state.lock().stores.get_mut(&slot) {
+                if let Some(store) = self.state.lock().stores_by_slot.get_mut(&slot) {
                     store._completion = Some(completion);
                 }
                 return Ok(());
@@ -254,9 +256,9 @@ impl Link {
         // inbox. Return `Ok` then, so that it is not reported twice.
         let mut state = self.state.lock();
         state
-            .outstanding_requests
+            .lateness_tracker
             .remove_request(RequestKind::Store(disk));
-        if state.stores.remove(&slot).is_some() {
+        if state.stores_by_slot.remove(&slot).is_some() {
             Err(failure)
         } else {
             Ok(())
@@ -362,7 +364,7 @@ impl Link {
 
     /// Sends a liveness probe, unless one is outstanding.
     pub(super) fn probe(&self) {
-        if std::mem::replace(&mut self.state.lock().is_probing, true) {
+        if std::mem::replace(&mut self.state.lock().is_probe_outstanding, true) {
             return;
         }
         let result = self.send_request(RequestKind::Node, Waiter::Probe, |request_id| {
@@ -372,7 +374,7 @@ impl Link {
         });
         if result.is_err() {
             // No response will clear the flag.
-            self.state.lock().is_probing = false;
+            self.state.lock().is_probe_outstanding = false;
         }
     }
 
@@ -385,17 +387,17 @@ impl Link {
         let request_id = {
             let now = Instant::now();
             let mut state = self.state.lock();
-            if state.requests.len() >= REQUESTS_MAX {
+            if state.requests_by_id.len() >= REQUESTS_MAX {
                 return Err(NodeError::Busy);
             }
-            state.check_alive()?;
-            state.outstanding_requests.record_request(kind, now);
+            state.check_not_closed()?;
+            state.lateness_tracker.record_request(kind, now);
             if !matches!(waiter, Waiter::Probe) {
-                state.last_used = now;
+                state.last_used_at = now;
             }
             state.last_request_id = state.last_request_id.wrapping_add(1);
             let request_id = state.last_request_id;
-            state.requests.insert(
+            state.requests_by_id.insert(
                 request_id,
                 PendingRequest {
                     kind,
@@ -409,7 +411,8 @@ impl Link {
         let message = Bytes::from(make_message(request_id).to_bytes());
         let failure = match self.connection.post_send(message).now_or_never() {
             Some(Ok(completion)) => {
-                if let Some(pending_request) = self.state.lock().requests.get_mut(&request_id) {
+                if let Some(pending_request) = self.state.lock().requests_by_id.get_mut(&request_id)
+                {
                     pending_request._completion = Some(completion);
                 }
                 return Ok(());
@@ -418,8 +421,8 @@ impl Link {
             Some(Err(_)) => NodeError::Disconnected,
         };
         let mut state = self.state.lock();
-        state.outstanding_requests.remove_request(kind);
-        if state.requests.remove(&request_id).is_some() {
+        state.lateness_tracker.remove_request(kind);
+        if state.requests_by_id.remove(&request_id).is_some() {
             Err(failure)
         } else {
             Ok(())
@@ -434,10 +437,10 @@ impl Link {
     ) -> ResponseLatency {
         let store = {
             let mut state = self.state.lock();
-            let store = state.stores.remove(&slot);
+            let store = state.stores_by_slot.remove(&slot);
             if let Some(store) = &store {
                 state
-                    .outstanding_requests
+                    .lateness_tracker
                     .record_response(RequestKind::Store(store.disk), Instant::now());
             }
             store
@@ -461,11 +464,11 @@ impl Link {
     pub(super) fn complete_request(&self, request_id: u32, message: FromNode) -> ResponseLatency {
         let pending_request = {
             let mut state = self.state.lock();
-            state.is_probing = false;
-            let pending_request = state.requests.remove(&request_id);
+            state.is_probe_outstanding = false;
+            let pending_request = state.requests_by_id.remove(&request_id);
             if let Some(pending_request) = &pending_request {
                 state
-                    .outstanding_requests
+                    .lateness_tracker
                     .record_response(pending_request.kind, Instant::now());
             }
             pending_request
@@ -527,12 +530,12 @@ impl Link {
         };
         let mut state = self.state.lock();
         let removed_requests: Vec<_> = state
-            .requests
+            .requests_by_id
             .extract_if(|_, pending| is_matching_fetch(pending))
             .collect();
         removed_requests
             .iter()
-            .for_each(|(_, pending)| state.outstanding_requests.remove_request(pending.kind));
+            .for_each(|(_, pending)| state.lateness_tracker.remove_request(pending.kind));
         drop(state);
         drop(removed_requests);
     }
@@ -543,8 +546,8 @@ impl Link {
             let mut state = self.state.lock();
             state.is_closed = true;
             (
-                std::mem::take(&mut state.stores),
-                std::mem::take(&mut state.requests),
+                std::mem::take(&mut state.stores_by_slot),
+                std::mem::take(&mut state.requests_by_id),
                 std::mem::take(&mut state.deliveries),
             )
         };
@@ -575,8 +578,8 @@ impl Link {
     }
 }
 
-impl State {
-    fn check_alive(&self) -> Result<(), NodeError> {
+impl RequestTable {
+    fn check_not_closed(&self) -> Result<(), NodeError> {
         if self.is_closed {
             Err(NodeError::Disconnected)
         } else {

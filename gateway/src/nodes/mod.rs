@@ -61,7 +61,7 @@ pub(crate) struct NodesConfig {
     pub(crate) node_down_timeout: Duration,
     /// Interval at which preferred endpoints are retried for a node that is connected over a
     /// fallback endpoint.
-    pub(crate) upgrade_interval: Duration,
+    pub(crate) endpoint_upgrade_interval: Duration,
     pub(crate) store_latency: LatencyTracker,
     pub(crate) fetch_latency: LatencyTracker,
     pub(crate) delivery_latency: LatencyTracker,
@@ -113,10 +113,10 @@ impl HealthView {
 /// The registry of node connections. Clones share state.
 #[derive(Clone)]
 pub(crate) struct Nodes {
-    shared: Arc<Shared>,
+    shared: Arc<NodesState>,
 }
 
-pub(crate) struct Shared {
+pub(crate) struct NodesState {
     config: NodesConfig,
     /// Random offset into a node's endpoints of one transport, so that different gateways prefer
     /// different NICs.
@@ -136,7 +136,7 @@ pub(crate) struct Shared {
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
 
-impl Shared {
+impl NodesState {
     fn new(
         config: NodesConfig,
         domain: Domain,
@@ -162,7 +162,7 @@ impl Shared {
 impl Nodes {
     pub(crate) fn start(config: NodesConfig, domain: Domain, metadata: Metadata) -> Self {
         let (recheck_sender, recheck_receiver) = mpsc::channel(recheck::SUSPECT_SHARDS_MAX);
-        let shared_state = Arc::new(Shared::new(config, domain, recheck_sender));
+        let shared_state = Arc::new(NodesState::new(config, domain, recheck_sender));
         let nodes = Self {
             shared: shared_state,
         };
@@ -197,7 +197,10 @@ impl Nodes {
         let down_timeout: Duration = self.shared.config.node_down_timeout;
         let is_responsive = |peer: &&Arc<Peer>| match peer.link() {
             Some(link) => !link.lateness(down_timeout, true).is_node_late,
-            None => peer.dormancy().is_dormant() && !peer.dormancy().is_late(down_timeout),
+            None => {
+                peer.dormancy().is_dormant_or_waking()
+                    && !peer.dormancy().is_slow_to_connect(down_timeout)
+            }
         };
         self.shared
             .peers
@@ -214,7 +217,7 @@ impl Nodes {
         let deadline = Instant::now() + WAKE_TIMEOUT.scaled();
         while dormant_peers
             .iter()
-            .any(|peer| peer.dormancy().is_dormant())
+            .any(|peer| peer.dormancy().is_dormant_or_waking())
             && Instant::now() < deadline
         {
             tokio::time::sleep(WAKE_POLL_INTERVAL).await;
@@ -231,12 +234,13 @@ impl Nodes {
         if self.shared.dormant_count.load(Ordering::Relaxed) == 0 {
             return Vec::new();
         }
-        let holders = ShardIndex::all().filter_map(|index| map.holders(stripe_row, index).next());
+        let holders =
+            ShardIndex::all().filter_map(|index| map.shard_locations(stripe_row, index).next());
         let dormant_peers: Vec<Arc<Peer>> = {
             let peers = self.shared.peers.read();
             let holder_peers = holders.filter_map(|disk| peers.get(&map.node_of(disk)?));
             holder_peers
-                .filter(|peer| peer.dormancy().is_dormant())
+                .filter(|peer| peer.dormancy().is_dormant_or_waking())
                 .cloned()
                 .collect()
         };
@@ -262,7 +266,7 @@ impl Nodes {
         // Allow three timeouts: one for an unresponsive endpoint, one to connect to the next, and
         // one to receive the node's staging slots.
         let deadline = Instant::now() + 3 * CONNECT_TIMEOUT.scaled();
-        while peer.dormancy().is_dormant() && Instant::now() < deadline {
+        while peer.dormancy().is_dormant_or_waking() && Instant::now() < deadline {
             peer.dormancy().wake();
             tokio::time::sleep(WAKE_POLL_INTERVAL).await;
         }
@@ -315,8 +319,8 @@ impl Nodes {
         let mut snapshot = HealthSnapshot::default();
         for (node, peer) in self.shared.peers.read().iter() {
             let Some(link) = peer.link() else {
-                if peer.dormancy().is_dormant() {
-                    let is_late: bool = peer.dormancy().is_late(late_threshold);
+                if peer.dormancy().is_dormant_or_waking() {
+                    let is_late: bool = peer.dormancy().is_slow_to_connect(late_threshold);
                     snapshot.connected_nodes.push(*node);
                     snapshot.late_nodes.extend(is_late.then_some(*node));
                     snapshot.slow_node_count += usize::from(is_late);
@@ -326,11 +330,11 @@ impl Nodes {
             let lateness = link.lateness(late_threshold, include_stores);
             snapshot.connected_nodes.push(*node);
             snapshot.slow_node_count +=
-                usize::from(lateness.is_node_late || !lateness.disks.is_empty());
+                usize::from(lateness.is_node_late || !lateness.late_disks.is_empty());
             snapshot
                 .late_nodes
                 .extend(lateness.is_node_late.then_some(*node));
-            snapshot.late_disks.extend(lateness.disks);
+            snapshot.late_disks.extend(lateness.late_disks);
         }
         snapshot.connected_nodes.sort_unstable();
         snapshot.late_nodes.sort_unstable();
@@ -374,7 +378,7 @@ impl Nodes {
 
     /// Returns the disks that recently rejected a shard, with the reasons.
     pub(crate) fn rejecting_disks(&self) -> BTreeMap<DiskId, RejectReason> {
-        self.shared.rejections.current()
+        self.shared.rejections.unexpired()
     }
 
     /// Returns the fill levels of the disks.

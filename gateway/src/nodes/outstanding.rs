@@ -23,7 +23,7 @@ struct PendingCount {
 }
 
 pub(super) struct OutstandingRequests {
-    slot_count: usize,
+    staging_slot_count: usize,
     pending_by_kind: HashMap<RequestKind, PendingCount>,
     /// Time of the last response of any kind.
     last_response_at: Option<Instant>,
@@ -34,14 +34,14 @@ pub(super) struct OutstandingRequests {
 pub(super) struct Lateness {
     /// Whether the node as a whole is late.
     pub(super) is_node_late: bool,
-    pub(super) disks: Vec<DiskId>,
+    pub(super) late_disks: Vec<DiskId>,
 }
 
 impl OutstandingRequests {
-    /// `slot_count` is the number of staging slots that the node granted.
+    /// `staging_slot_count` is the number of staging slots that the node granted.
     pub(super) fn new(slot_count: usize) -> Self {
         Self {
-            slot_count,
+            staging_slot_count: slot_count,
             pending_by_kind: HashMap::new(),
             last_response_at: None,
         }
@@ -106,7 +106,7 @@ impl OutstandingRequests {
             lateness.is_node_late |= Some(pending.last_progress_at) >= self.last_response_at;
             match kind {
                 RequestKind::Store(disk) | RequestKind::Fetch(disk) => {
-                    lateness.disks.push(*disk);
+                    lateness.late_disks.push(*disk);
                 }
                 RequestKind::Node => {}
             }
@@ -114,7 +114,8 @@ impl OutstandingRequests {
                 overdue_store_count += pending.count;
             }
         }
-        lateness.is_node_late |= overdue_store_count > 0 && overdue_store_count >= self.slot_count;
+        lateness.is_node_late |=
+            overdue_store_count > 0 && overdue_store_count >= self.staging_slot_count;
         lateness
     }
 }
@@ -130,7 +131,7 @@ mod tests {
     fn lateness(is_node_late: bool, disks: &[DiskId]) -> Lateness {
         Lateness {
             is_node_late,
-            disks: disks.to_vec(),
+            late_disks: disks.to_vec(),
         }
     }
 

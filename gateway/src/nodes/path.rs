@@ -56,7 +56,7 @@ pub(super) enum AttemptError {
     #[error("protocol error: the node's first message does not list its staging slots")]
     UnexpectedMessage,
     #[error("the node accepted the connection, but did not send its list of staging slots")]
-    NoSlotGrant,
+    SlotListNotReceived,
 }
 
 /// An established connection and the slots that the node granted.
@@ -71,7 +71,7 @@ pub(super) struct NodeConnection {
 pub(super) struct EndpointSelector {
     node: NodeId,
     /// Selects which of several endpoints of the same provider is preferred.
-    link_offset: usize,
+    endpoint_rotation: usize,
     failure_ttl: Duration,
     /// Endpoints that failed, with the time and reason.
     failed_endpoints: Vec<(Endpoint, Instant, String)>,
@@ -95,7 +95,7 @@ impl EndpointSelector {
     pub(super) fn new(node: NodeId, link_offset: usize, failure_ttl: Duration) -> Self {
         Self {
             node,
-            link_offset,
+            endpoint_rotation: link_offset,
             failure_ttl,
             failed_endpoints: Vec::new(),
             last_broken_endpoint: None,
@@ -111,7 +111,8 @@ impl EndpointSelector {
         domain: &Domain,
         hello: &Hello,
     ) -> Result<NodeConnection, NodeConnectError> {
-        let usable_endpoints = domain.candidate_endpoints(advertised_endpoints, self.link_offset);
+        let usable_endpoints =
+            domain.candidate_endpoints(advertised_endpoints, self.endpoint_rotation);
         self.failed_endpoints
             .retain(|(endpoint, ..)| usable_endpoints.contains(endpoint));
         let ordered_endpoints = self.order_by_preference(&usable_endpoints);
@@ -149,10 +150,9 @@ impl EndpointSelector {
         let has_failed = |endpoint: &&Endpoint| {
             self.has_failed_recently(endpoint) && (has_reconnect_failed || !is_broken(endpoint))
         };
-        let (mut failed_endpoints, mut preferred_endpoints): (Vec<&Endpoint>, Vec<&Endpoint>) =
+        let (mut failed_endpoints, mut endpoints_to_try): (Vec<&Endpoint>, Vec<&Endpoint>) =
             usable_endpoints.iter().partition(has_failed);
-        for provider_endpoints in
-            preferred_endpoints.chunk_by_mut(|a, b| a.provider() == b.provider())
+        for provider_endpoints in endpoints_to_try.chunk_by_mut(|a, b| a.provider() == b.provider())
         {
             provider_endpoints.sort_by_key(|endpoint| is_broken(endpoint));
         }
@@ -160,8 +160,8 @@ impl EndpointSelector {
         {
             provider_endpoints.sort_by_key(|endpoint| !is_broken(endpoint));
         }
-        preferred_endpoints.extend(failed_endpoints);
-        preferred_endpoints
+        endpoints_to_try.extend(failed_endpoints);
+        endpoints_to_try
     }
 
     /// Returns the timeout for `endpoint`, given that `next_endpoint` is tried after it.
@@ -193,7 +193,8 @@ impl EndpointSelector {
         domain: &Domain,
         hello: &Hello,
     ) -> Option<NodeConnection> {
-        let usable_endpoints = domain.candidate_endpoints(advertised_endpoints, self.link_offset);
+        let usable_endpoints =
+            domain.candidate_endpoints(advertised_endpoints, self.endpoint_rotation);
         let current_index = usable_endpoints
             .iter()
             .position(|endpoint| endpoint == current_endpoint)
@@ -224,7 +225,7 @@ impl EndpointSelector {
         );
         self.log_endpoint(
             &connection.endpoint,
-            &domain.candidate_endpoints(advertised_endpoints, self.link_offset),
+            &domain.candidate_endpoints(advertised_endpoints, self.endpoint_rotation),
         );
         Some(connection)
     }
@@ -256,7 +257,7 @@ impl EndpointSelector {
         domain: &Domain,
     ) -> Vec<Endpoint> {
         let mut usable_endpoints =
-            domain.candidate_endpoints(advertised_endpoints, self.link_offset);
+            domain.candidate_endpoints(advertised_endpoints, self.endpoint_rotation);
         usable_endpoints.retain(|endpoint| {
             endpoint.provider() == current_endpoint.provider() && endpoint != current_endpoint
         });
@@ -317,7 +318,7 @@ impl EndpointSelector {
         domain: &Domain,
     ) -> bool {
         domain
-            .candidate_endpoints(advertised_endpoints, self.link_offset)
+            .candidate_endpoints(advertised_endpoints, self.endpoint_rotation)
             .first()
             .is_some_and(|best_endpoint| best_endpoint != current_endpoint)
     }
@@ -437,7 +438,7 @@ async fn finish_handshake(
             }),
             _ => Err(AttemptError::UnexpectedMessage),
         },
-        _ => Err(AttemptError::NoSlotGrant),
+        _ => Err(AttemptError::SlotListNotReceived),
     }
 }
 

@@ -4,7 +4,7 @@
 use super::dormancy::{ALWAYS_CONNECTED_NODES_MAX, Dormancy, IDLE_TIMEOUT};
 use super::link::{Link, ResponseLatency};
 use super::path::{EndpointSelector, NodeConnection};
-use super::{Shared, credits::Credits};
+use super::{NodesState, credits::Credits};
 use parking_lot::Mutex;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -38,7 +38,7 @@ const SLOT_REQUEST_BACKOFF_MAX: u64 = 16;
 
 pub(super) struct Peer {
     id: NodeId,
-    node: Mutex<Node>,
+    map_entry: Mutex<Node>,
     link: Mutex<Option<Arc<Link>>>,
     dormancy: Arc<Dormancy>,
     task: Mutex<Option<JoinHandle<()>>>,
@@ -50,12 +50,12 @@ impl Peer {
     pub(super) fn start(
         node_id: NodeId,
         node: &Node,
-        nodes_state: &Arc<Shared>,
+        nodes_state: &Arc<NodesState>,
         starts_dormant: bool,
     ) -> Arc<Self> {
         let peer = Arc::new(Self {
             id: node_id,
-            node: Mutex::new(node.clone()),
+            map_entry: Mutex::new(node.clone()),
             link: Mutex::new(None),
             dormancy: Arc::new(Dormancy::new(&nodes_state.dormant_count)),
             task: Mutex::new(None),
@@ -82,23 +82,23 @@ impl Peer {
         self.dormancy.mark_dormant();
         let is_dormant: bool = credits.set_dormant(self.id, &self.dormancy);
         if !is_dormant {
-            self.dormancy.leave();
+            self.dormancy.mark_awake();
         }
         is_dormant
     }
 
     fn endpoints(&self) -> Vec<String> {
-        self.node.lock().endpoints.clone()
+        self.map_entry.lock().endpoints.clone()
     }
 
     /// Whether the map shows the node as up.
     pub(super) fn is_up_in_map(&self) -> bool {
-        self.node.lock().state == NodeState::Up
+        self.map_entry.lock().state == NodeState::Up
     }
 
     /// Updates the node's map entry.
     pub(super) fn update(&self, node: &Node) {
-        let mut current_node = self.node.lock();
+        let mut current_node = self.map_entry.lock();
         if *current_node != *node {
             current_node.clone_from(node);
         }
@@ -110,11 +110,11 @@ impl Peer {
         if let Some(task) = self.task.lock().take() {
             task.abort();
         }
-        if self.dormancy.leave() {
+        if self.dormancy.mark_awake() {
             credits.handle_wake_failure(self.id);
         }
         let link = self.link.lock().take()?;
-        credits.close(&link);
+        credits.handle_connection_closed(&link);
         link.fail_all_requests();
         Some(link)
     }
@@ -126,13 +126,13 @@ struct PeerContext {
     domain: Domain,
     credits: Arc<Credits>,
     hello: Hello,
-    link_offset: usize,
+    endpoint_rotation: usize,
     upgrade_interval: Duration,
     node_down_timeout: Duration,
 }
 
 impl PeerContext {
-    fn new(peer: &Peer, nodes_state: &Weak<Shared>) -> Option<Self> {
+    fn new(peer: &Peer, nodes_state: &Weak<NodesState>) -> Option<Self> {
         let nodes_state = nodes_state.upgrade()?;
         Some(Self {
             domain: nodes_state.domain.clone(),
@@ -142,20 +142,20 @@ impl PeerContext {
                 node: peer.id,
                 will_store: true,
             },
-            link_offset: nodes_state.endpoint_offset + peer.id.0 as usize,
-            upgrade_interval: nodes_state.config.upgrade_interval,
+            endpoint_rotation: nodes_state.endpoint_offset + peer.id.0 as usize,
+            upgrade_interval: nodes_state.config.endpoint_upgrade_interval,
             node_down_timeout: nodes_state.config.node_down_timeout,
         })
     }
 }
 
-async fn keep_connected(peer: Arc<Peer>, nodes_state: Weak<Shared>) {
+async fn keep_connected(peer: Arc<Peer>, nodes_state: Weak<NodesState>) {
     let mut backoff = Backoff::new(RECONNECT_BACKOFF_RANGE.0, RECONNECT_BACKOFF_RANGE.1);
     let Some(context) = PeerContext::new(&peer, &nodes_state) else {
         return;
     };
     let mut selector =
-        EndpointSelector::new(peer.id, context.link_offset, context.upgrade_interval);
+        EndpointSelector::new(peer.id, context.endpoint_rotation, context.upgrade_interval);
     drop(context);
     // Connect once after a random delay, to learn whether the node is reachable before it is
     // needed.
@@ -198,13 +198,13 @@ async fn keep_connected(peer: Arc<Peer>, nodes_state: Weak<Shared>) {
                     reason = reason.to_string(),
                     "failed to connect to the node"
                 );
-                if peer.dormancy.leave() {
+                if peer.dormancy.mark_awake() {
                     context.credits.handle_wake_failure(peer.id);
                 }
             }
         }
         drop(context);
-        if !peer.dormancy.is_dormant() {
+        if !peer.dormancy.is_dormant_or_waking() {
             sleep(backoff.next_delay(rand::random())).await;
         }
     }
@@ -215,7 +215,7 @@ async fn keep_connected(peer: Arc<Peer>, nodes_state: Weak<Shared>) {
 async fn serve_connection(
     peer: &Peer,
     context: &PeerContext,
-    nodes_state: &Weak<Shared>,
+    nodes_state: &Weak<NodesState>,
     selector: &mut EndpointSelector,
     node_connection: NodeConnection,
 ) -> Option<NodeConnection> {
@@ -227,7 +227,7 @@ async fn serve_connection(
     let link = Arc::new(Link::new(peer.id, node_connection.connection, slot_count));
     *peer.link.lock() = Some(link.clone());
     context.credits.open(link.clone(), &node_connection.slots);
-    peer.dormancy.leave();
+    peer.dormancy.mark_awake();
     let mut receive_loop = Box::pin(receive_messages(
         link.clone(),
         context.credits.clone(),
@@ -235,7 +235,7 @@ async fn serve_connection(
     ));
     let reason = tokio::select! {
         reason = &mut receive_loop => reason,
-        replacement = wait_for_upgrade(peer, context, selector, &link, (&endpoint, slot_count)) => {
+        replacement = wait_for_replacement(peer, context, selector, &link, (&endpoint, slot_count)) => {
             // Requests in flight complete on the old connection, and new ones use the new
             // connection.
             tokio::spawn(drain_and_close(link, receive_loop, context.node_down_timeout));
@@ -248,7 +248,7 @@ async fn serve_connection(
         }
     };
     peer.link.lock().take();
-    context.credits.close(&link);
+    context.credits.handle_connection_closed(&link);
     link.fail_all_requests();
     tracing::info!(node = %peer.id, reason, "connection to the node closed");
     selector.record_disconnect(
@@ -268,7 +268,7 @@ async fn serve_connection(
 /// A node grants slots only when a connection is opened, and other gateways may have held most of
 /// its slots at that time. Reconnecting may therefore yield more slots. Because that is not
 /// guaranteed, these attempts back off.
-async fn wait_for_upgrade(
+async fn wait_for_replacement(
     peer: &Peer,
     context: &PeerContext,
     selector: &mut EndpointSelector,
@@ -330,7 +330,7 @@ async fn wait_for_upgrade(
 async fn wait_until_unused(
     peer: &Peer,
     context: &PeerContext,
-    nodes_state: &Weak<Shared>,
+    nodes_state: &Weak<NodesState>,
     link: &Link,
 ) {
     loop {
@@ -339,7 +339,7 @@ async fn wait_until_unused(
             .upgrade()
             .map_or(0, |nodes_state| nodes_state.peers.read().len());
         if node_count > ALWAYS_CONNECTED_NODES_MAX
-            && link.is_unused(IDLE_TIMEOUT)
+            && link.is_unused_for(IDLE_TIMEOUT)
             && peer.try_make_dormant(&context.credits)
         {
             return;
@@ -398,7 +398,7 @@ async fn drain_and_close(
 async fn receive_messages(
     link: Arc<Link>,
     credits: Arc<Credits>,
-    nodes_state: Weak<Shared>,
+    nodes_state: Weak<NodesState>,
 ) -> String {
     loop {
         let message = match link.connection().recv().await {
@@ -517,13 +517,13 @@ mod tests {
         let latency = || LatencyTracker::new(Duration::from_millis(75), Duration::from_secs(1));
         let config = NodesConfig {
             cluster: ClusterId([1; 16]),
-            upgrade_interval: Duration::from_secs(3600),
+            endpoint_upgrade_interval: Duration::from_secs(3600),
             node_down_timeout: Duration::from_secs(3),
             store_latency: latency(),
             fetch_latency: latency(),
             delivery_latency: latency(),
         };
-        let nodes_state = Arc::new(Shared::new(
+        let nodes_state = Arc::new(NodesState::new(
             config,
             domain("gateway", &key),
             mpsc::channel(1).0,

@@ -18,14 +18,14 @@ const REJECTIONS_MAX: usize = 4096;
 pub(crate) enum RejectReason {
     Full,
     /// The disk is out of service, or unknown to the node.
-    Out,
+    OutOfService,
 }
 
 impl RejectReason {
     fn from_error(error: ShardError) -> Option<Self> {
         match error {
             ShardError::DiskFull => Some(Self::Full),
-            ShardError::DiskOut | ShardError::UnknownDisk => Some(Self::Out),
+            ShardError::DiskOutOfService | ShardError::UnknownDisk => Some(Self::OutOfService),
             _ => None,
         }
     }
@@ -48,7 +48,7 @@ impl RecentRejections {
     }
 
     /// Returns the unexpired rejections.
-    pub(super) fn current(&self) -> BTreeMap<DiskId, RejectReason> {
+    pub(super) fn unexpired(&self) -> BTreeMap<DiskId, RejectReason> {
         let rejections = self.0.lock();
         let unexpired_rejections = rejections
             .iter()
@@ -67,13 +67,13 @@ mod tests {
     fn only_persistent_rejections_are_recorded() {
         let rejections = RecentRejections::default();
         rejections.record(DiskId(1), ShardError::DiskFull);
-        rejections.record(DiskId(2), ShardError::DiskOut);
+        rejections.record(DiskId(2), ShardError::DiskOutOfService);
         rejections.record(DiskId(3), ShardError::Overloaded);
         assert_eq!(
-            rejections.current(),
+            rejections.unexpired(),
             [
                 (DiskId(1), RejectReason::Full),
-                (DiskId(2), RejectReason::Out)
+                (DiskId(2), RejectReason::OutOfService)
             ]
             .into()
         );

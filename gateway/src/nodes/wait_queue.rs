@@ -32,7 +32,7 @@ impl<T> Default for WaitQueue<T> {
 impl<T> WaitQueue<T> {
     /// Enqueues a waiter for one or more nodes, and returns its ticket, an increasing number that
     /// gives its place in the queue.
-    pub(super) fn join(&mut self, nodes: &[NodeId], waiter: T) -> u64 {
+    pub(super) fn enqueue(&mut self, nodes: &[NodeId], waiter: T) -> u64 {
         self.last_ticket += 1;
         self.tickets_by_node
             .extend(nodes.iter().map(|node| (*node, self.last_ticket)));
@@ -47,7 +47,7 @@ impl<T> WaitQueue<T> {
     }
 
     /// Removes a waiter. Returns `None` if it has already been removed.
-    pub(super) fn leave(&mut self, ticket: u64) -> Option<QueueEntry<T>> {
+    pub(super) fn remove_waiter(&mut self, ticket: u64) -> Option<QueueEntry<T>> {
         let entry = self.entries.remove(&ticket)?;
         for node in &entry.nodes {
             self.tickets_by_node.remove(&(*node, ticket));
@@ -88,10 +88,10 @@ mod tests {
     #[test]
     fn waiters_for_the_same_node_are_served_in_order() {
         let mut queue = WaitQueue::default();
-        let first_ticket = queue.join(&[NodeId(1), NodeId(2), NodeId(1)], ());
-        let second_ticket = queue.join(&[NodeId(2), NodeId(3)], ());
-        let third_ticket = queue.join(&[NodeId(3)], ());
-        let unrelated_ticket = queue.join(&[NodeId(4)], ());
+        let first_ticket = queue.enqueue(&[NodeId(1), NodeId(2), NodeId(1)], ());
+        let second_ticket = queue.enqueue(&[NodeId(2), NodeId(3)], ());
+        let third_ticket = queue.enqueue(&[NodeId(3)], ());
+        let unrelated_ticket = queue.enqueue(&[NodeId(4)], ());
         assert_eq!(
             [1, 2, 3, 4, 5].map(|node| ready_ticket(&queue, node)),
             [
@@ -102,18 +102,21 @@ mod tests {
                 None
             ]
         );
-        assert!(queue.leave(first_ticket).is_some() && queue.leave(first_ticket).is_none());
+        assert!(
+            queue.remove_waiter(first_ticket).is_some()
+                && queue.remove_waiter(first_ticket).is_none()
+        );
         assert_eq!(
             [1, 2, 3].map(|node| ready_ticket(&queue, node)),
             [None, Some(second_ticket), Some(second_ticket)]
         );
-        queue.leave(second_ticket);
+        queue.remove_waiter(second_ticket);
         assert_eq!(
             [2, 3].map(|node| ready_ticket(&queue, node)),
             [None, Some(third_ticket)]
         );
-        queue.leave(third_ticket);
-        queue.leave(unrelated_ticket);
+        queue.remove_waiter(third_ticket);
+        queue.remove_waiter(unrelated_ticket);
         assert!(queue.entries.is_empty() && queue.tickets_by_node.is_empty());
     }
 }

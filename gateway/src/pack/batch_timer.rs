@@ -22,13 +22,13 @@ const LINGER_DIVISOR: u32 = 4;
 const INITIAL_LATENCY: Duration = Duration::from_millis(5);
 /// In the moving average of the batch latency, the newest sample's weight is 1 divided by this
 /// number.
-const LATENCY_SMOOTHING: u32 = 4;
+const LATENCY_SMOOTHING_DIVISOR: u32 = 4;
 
 pub(super) struct BatchTimer {
     /// Number of batches started.
     started_batch_count: u64,
     /// Sequence number and start time of the newest batch, while it is in flight.
-    newest_batch: Option<(u64, Instant)>,
+    newest_batch_in_flight: Option<(u64, Instant)>,
     typical_latency: Duration,
     /// The number of objects that the next batch waits for, and the deadline of that wait.
     linger: Option<(usize, Instant)>,
@@ -38,7 +38,7 @@ impl Default for BatchTimer {
     fn default() -> Self {
         Self {
             started_batch_count: 0,
-            newest_batch: None,
+            newest_batch_in_flight: None,
             typical_latency: INITIAL_LATENCY,
             linger: None,
         }
@@ -49,7 +49,7 @@ impl BatchTimer {
     /// Returns when the `pending_count` objects must be written at the latest, or `None` if they
     /// should be written now. Ask again when a batch finishes or more objects arrive.
     pub(super) fn batch_deadline(&self, pending_count: usize, now: Instant) -> Option<Instant> {
-        let deadline = match (self.newest_batch, self.linger) {
+        let deadline = match (self.newest_batch_in_flight, self.linger) {
             (Some((_, started_at)), _) => {
                 started_at + (LATE_FACTOR * self.typical_latency).min(BATCH_WAIT_MAX)
             }
@@ -62,7 +62,7 @@ impl BatchTimer {
     /// Records the start of a batch, and returns its number.
     pub(super) fn start_batch(&mut self, now: Instant) -> u64 {
         self.started_batch_count += 1;
-        self.newest_batch = Some((self.started_batch_count, now));
+        self.newest_batch_in_flight = Some((self.started_batch_count, now));
         self.started_batch_count
     }
 
@@ -76,11 +76,11 @@ impl BatchTimer {
         pending_count: usize,
         now: Instant,
     ) {
-        self.newest_batch
+        self.newest_batch_in_flight
             .take_if(|(newest_number, _)| *newest_number == batch_number);
         let latency = now - started_at;
-        self.typical_latency =
-            (self.typical_latency * (LATENCY_SMOOTHING - 1) + latency) / LATENCY_SMOOTHING;
+        self.typical_latency = (self.typical_latency * (LATENCY_SMOOTHING_DIVISOR - 1) + latency)
+            / LATENCY_SMOOTHING_DIVISOR;
         self.linger = Some((
             pending_count + object_count,
             now + self.typical_latency.min(latency) / LINGER_DIVISOR,

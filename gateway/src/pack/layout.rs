@@ -11,7 +11,7 @@ use tenfour_types::limits::{SHARD_ALIGN_BYTES, SHARD_BYTES_MIN};
 pub(super) const TINY_BYTES_MAX: usize = 64 << 10;
 /// If all objects are tiny, a shard-aligned layout (each object within one shard) may use up to
 /// this many times the disk space of a contiguous layout.
-const SPACE_FACTOR_MAX: usize = 2;
+const TINY_ALIGNED_SPACE_FACTOR_MAX: usize = 2;
 /// If any object is not tiny, a shard-aligned layout may exceed the size of the objects and their
 /// parity by at most that size divided by this number. For a 10+4 stripe, the total is then 1.5
 /// times the objects' size. More padding would cost more than reading such an object from two
@@ -45,7 +45,7 @@ pub(super) fn plan_layout(lengths: &[usize], shapes: &RangeInclusive<Shape>) -> 
         .all(|bytes| *bytes <= stored_bytes(TINY_BYTES_MAX));
     let widest_shape = *shapes.end();
     let max_disk_bytes = if are_all_tiny {
-        SPACE_FACTOR_MAX * disk_bytes(contiguous_layout.geometry)
+        TINY_ALIGNED_SPACE_FACTOR_MAX * disk_bytes(contiguous_layout.geometry)
     } else {
         let encoded_bytes = lengths.iter().sum::<usize>() * widest_shape.total_shards()
             / widest_shape.data_shards();
@@ -84,7 +84,7 @@ fn plan_shard_aligned(lengths: &[usize], shape: Shape) -> Option<Layout> {
     let mut indexes_by_length: Vec<usize> = (0..lengths.len()).collect();
     indexes_by_length.sort_by_key(|object_index| std::cmp::Reverse(lengths.get(*object_index)));
     let mut shard_fill = vec![0; shape.data_shards()];
-    let mut shard_positions = vec![(0, 0..0); lengths.len()];
+    let mut shard_and_range_by_object = vec![(0, 0..0); lengths.len()];
     for object_index in indexes_by_length {
         let (shard_index, end) = shard_fill
             .iter_mut()
@@ -92,7 +92,7 @@ fn plan_shard_aligned(lengths: &[usize], shape: Shape) -> Option<Layout> {
             .min_by_key(|(_, fill)| **fill)?;
         let start = *end;
         *end += lengths.get(object_index)?;
-        *shard_positions.get_mut(object_index)? = (shard_index, start..*end);
+        *shard_and_range_by_object.get_mut(object_index)? = (shard_index, start..*end);
     }
     let max_fill = shard_fill.into_iter().max()?;
     let shard_bytes = max_fill
@@ -101,7 +101,10 @@ fn plan_shard_aligned(lengths: &[usize], shape: Shape) -> Option<Layout> {
     let to_stripe_range = |(shard_index, range): (usize, Range<usize>)| {
         shard_index * shard_bytes + range.start..shard_index * shard_bytes + range.end
     };
-    let ranges = shard_positions.into_iter().map(to_stripe_range).collect();
+    let ranges = shard_and_range_by_object
+        .into_iter()
+        .map(to_stripe_range)
+        .collect();
     Some(Layout {
         geometry: StripeGeometry::with_shape(shape.data_shards() * shard_bytes, shape)?,
         ranges,

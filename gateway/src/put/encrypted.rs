@@ -6,13 +6,13 @@
 //! Invariant: plaintext never enters stripe memory, even briefly, since nodes that use the shared
 //! memory transport (`shm`) can read all stripe memory.
 
-use super::internal_error;
+use super::log_internal_error;
 use super::planner::StripePlanner;
 use crate::etag::EtagHasher;
 use crate::shared::Shared;
 use crate::stripe::{StripeBuilder, StripeError};
 use std::sync::atomic::Ordering;
-use tenfour_encryption::{PACKAGE_PLAINTEXT_BYTES, Sealer, TRAILER_BYTES};
+use tenfour_encryption::{ExtentEncryptor, PACKAGE_PLAINTEXT_BYTES, TRAILER_BYTES};
 use tenfour_erasure::geometry::StripeGeometry;
 use tenfour_ops::transfer::{Source, SourceError, WriteError};
 use tenfour_rdma::Buffer;
@@ -26,12 +26,12 @@ impl StripePlanner {
         gateway_state: &Shared,
         (buffers, geometry): (Vec<Buffer>, StripeGeometry),
         source: &mut dyn Source,
-        mut sealer: Sealer,
+        mut sealer: ExtentEncryptor,
         etag_hasher: &mut EtagHasher,
     ) -> Result<StripeBuilder, WriteError> {
         let memory = &gateway_state.memory;
         let mut builder = StripeBuilder::new(buffers, geometry)
-            .ok_or_else(|| internal_error(StripeError::BufferTooSmall))?;
+            .ok_or_else(|| log_internal_error(StripeError::BufferTooSmall))?;
         let planned_bytes = self.object_bytes(geometry.data_bytes);
         let mut scratch = Vec::new(); // For packages that span two shards.
         let (started_at, mut filled_bytes, mut ends_early) = (Instant::now(), 0, false);
@@ -51,7 +51,7 @@ impl StripePlanner {
                 ends_early = filled_bytes + received_bytes < planned_bytes
                     && (self.is_exhausted(source, filled_bytes + received_bytes)
                         || self
-                            .should_end_early(memory, geometry, started_at, source)
+                            .wait_for_data_or_end_early(memory, geometry, started_at, source)
                             .await?);
             }
             filled_bytes += received_bytes;
@@ -70,12 +70,12 @@ impl StripePlanner {
             etag_hasher
                 .add_plaintext(package)
                 .await
-                .map_err(internal_error)?;
+                .map_err(log_internal_error)?;
         }
         if ends_early {
             builder = builder
                 .truncate()
-                .ok_or_else(|| internal_error(StripeError::BufferTooSmall))?;
+                .ok_or_else(|| log_internal_error(StripeError::BufferTooSmall))?;
         }
         gateway_state
             .counters

@@ -6,7 +6,7 @@
 //! that the client can send within one grace period. Slow clients therefore hold little memory, and
 //! no client has to be rejected for being slow.
 
-use super::internal_error;
+use super::log_internal_error;
 use crate::memory::Memory;
 use crate::stripe::{StripeBuilder, StripeError};
 use std::pin::pin;
@@ -55,7 +55,7 @@ impl StripePlanner {
 
     /// Recomputes the remaining bytes from the source's current `size`, which can shrink: at first,
     /// a source may know only an upper bound.
-    pub(super) fn shrink_to(&mut self, size: u64) {
+    pub(super) fn update_source_size(&mut self, size: u64) {
         self.remaining_bytes = size.saturating_sub(self.consumed_bytes);
     }
 
@@ -66,7 +66,7 @@ impl StripePlanner {
 
     /// Returns the next stripe's geometry, or `None` at the end.
     pub(super) fn next_stripe(&self, memory: &Memory) -> Option<StripeGeometry> {
-        let max_bytes = if self.reclaim_or_cut_short(memory) {
+        let max_bytes = if self.must_cut_short_after_evicting(memory) {
             self.bytes_per_grace_period
         } else {
             self.shape.data_bytes_max()
@@ -94,13 +94,13 @@ impl StripePlanner {
     /// Returns whether memory is so scarce that stripes must be cut short, after trying to free
     /// some by evicting the buffers of paused readers. Always false, with no eviction, once the
     /// request has `SHORT_STRIPES_MAX` short stripes.
-    fn reclaim_or_cut_short(&self, memory: &Memory) -> bool {
+    fn must_cut_short_after_evicting(&self, memory: &Memory) -> bool {
         self.short_stripe_count < SHORT_STRIPES_MAX && !memory.try_free_half_of_pool()
     }
 
     /// Waits until the client sends more data, and returns false. Returns true instead if the grace
     /// period has passed while memory is scarce: the partly filled stripe must then end now.
-    pub(super) async fn should_end_early(
+    pub(super) async fn wait_for_data_or_end_early(
         &self,
         memory: &Memory,
         geometry: StripeGeometry,
@@ -111,7 +111,7 @@ impl StripePlanner {
         loop {
             let is_overdue = started_at.elapsed() >= memory.slow_client_grace_period()
                 && geometry.data_bytes > SHORT_STRIPE_BYTES_MIN;
-            if is_overdue && self.reclaim_or_cut_short(memory) {
+            if is_overdue && self.must_cut_short_after_evicting(memory) {
                 return Ok(true);
             }
             if let Ok(result) = timeout(IDLE_POLL_INTERVAL, ready_future.as_mut()).await {
@@ -129,7 +129,7 @@ impl StripePlanner {
         source: &mut dyn Source,
     ) -> Result<StripeBuilder, WriteError> {
         let mut builder = StripeBuilder::new(buffers, geometry)
-            .ok_or_else(|| internal_error(StripeError::BufferTooSmall))?;
+            .ok_or_else(|| log_internal_error(StripeError::BufferTooSmall))?;
         let (started_at, mut filled_bytes) = (Instant::now(), 0);
         while !builder.is_full() {
             let read_bytes = source.read(builder.unfilled()).await?;
@@ -141,12 +141,12 @@ impl StripePlanner {
             if !builder.is_full()
                 && (self.is_exhausted(source, filled_bytes)
                     || self
-                        .should_end_early(memory, geometry, started_at, source)
+                        .wait_for_data_or_end_early(memory, geometry, started_at, source)
                         .await?)
             {
                 builder = builder
                     .truncate()
-                    .ok_or_else(|| internal_error(StripeError::BufferTooSmall))?;
+                    .ok_or_else(|| log_internal_error(StripeError::BufferTooSmall))?;
             }
         }
         self.record_received(

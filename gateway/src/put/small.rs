@@ -69,7 +69,7 @@ impl Gateway {
         Ok((
             summary,
             DurableData {
-                tickets,
+                stripe_tickets: tickets,
                 rows,
                 extents,
                 transports,

@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn cancellation_or_failure_affects_one_caller() {
+    async fn cancellation_or_failure_does_not_fail_other_callers() {
         let (coalescer, service) = (TestCoalescer::default(), MockService::with_closed_gate());
         let spawn_caller = || {
             let (coalescer, service) = (coalescer.clone(), service.clone());

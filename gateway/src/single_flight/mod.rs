@@ -128,7 +128,10 @@ impl SingleFlight {
             may_wait_for_resources,
         )
         .await?;
-        if read.as_ref().is_some_and(SharedRead::is_joined) {
+        if read
+            .as_ref()
+            .is_some_and(SharedRead::was_started_by_other_reader)
+        {
             increment(&self.counters.shared_reads);
         }
         Ok(read)

@@ -30,12 +30,12 @@ type ReadFuture = BoxFuture<'static, GatherResult>;
 pub(crate) struct SharedRead {
     read_future: future::Shared<ReadFuture>,
     /// Whether another reader started this read.
-    is_joined: bool,
+    started_by_other_reader: bool,
     /// Set if this reader may retry the read after a failure. A shared read can fail for reasons
     /// that do not apply to this reader. For example, the timeout may have started when another
     /// reader first awaited the read, long before this one did.
     retry_spec: Option<ReadSpec>,
-    has_failed: bool,
+    has_retried: bool,
     /// When this reader first awaited the read.
     first_awaited_at: Option<Instant>,
 }
@@ -43,7 +43,7 @@ pub(crate) struct SharedRead {
 /// Everything needed to start a read.
 #[derive(Clone)]
 struct ReadSpec {
-    reads: Arc<InFlightReads>,
+    in_flight: Arc<InFlightReads>,
     shared: Arc<Shared>,
     flow: Flow,
     row: Arc<StripeRow>,
@@ -64,7 +64,7 @@ impl SharedRead {
         may_wait_for_resources: bool,
     ) -> Result<Option<Self>, GatherError> {
         let spec = ReadSpec {
-            reads: in_flight_reads.clone(),
+            in_flight: in_flight_reads.clone(),
             shared: shared.clone(),
             flow,
             row: row.clone(),
@@ -73,9 +73,9 @@ impl SharedRead {
         if let Some(read_future) = spec.find_in_flight() {
             return Ok(Some(Self {
                 read_future,
-                is_joined: true,
+                started_by_other_reader: true,
                 retry_spec: Some(spec),
-                has_failed: false,
+                has_retried: false,
                 first_awaited_at: None,
             }));
         }
@@ -101,8 +101,8 @@ impl SharedRead {
     }
 
     /// Whether another reader started this read.
-    pub(super) fn is_joined(&self) -> bool {
-        self.is_joined
+    pub(super) fn was_started_by_other_reader(&self) -> bool {
+        self.started_by_other_reader
     }
 
     /// Waits for the data, and returns its chunks in byte order. Cancel-safe.
@@ -120,8 +120,8 @@ impl SharedRead {
             }
             // On the first failure, join another reader's retry if there is one. Otherwise start a
             // new read, with this reader's own stripe row.
-            let has_failed_before: bool = std::mem::replace(&mut self.has_failed, true);
-            match spec.find_in_flight().filter(|_| !has_failed_before) {
+            let is_second_failure: bool = std::mem::replace(&mut self.has_retried, true);
+            match spec.find_in_flight().filter(|_| !is_second_failure) {
                 Some(read_future) => {
                     (self.read_future, self.retry_spec) = (read_future, Some(spec));
                 }
@@ -143,7 +143,7 @@ impl ReadSpec {
     }
 
     fn find_in_flight(&self) -> Option<future::Shared<ReadFuture>> {
-        self.reads
+        self.in_flight
             .futures_by_range
             .lock()
             .get(&self.range_key())
@@ -157,7 +157,7 @@ impl ReadSpec {
         let (shared, registration) = (
             self.shared,
             Registration {
-                reads: self.reads.clone(),
+                reads: self.in_flight.clone(),
                 range_key,
             },
         );
@@ -178,16 +178,16 @@ impl ReadSpec {
         };
         let read_future: future::Shared<ReadFuture> = read_future.boxed().shared();
         if let Some(weak_future) = read_future.downgrade() {
-            self.reads
+            self.in_flight
                 .futures_by_range
                 .lock()
                 .insert(range_key, weak_future);
         }
         SharedRead {
             read_future,
-            is_joined: false,
+            started_by_other_reader: false,
             retry_spec: None,
-            has_failed: false,
+            has_retried: false,
             first_awaited_at: None,
         }
     }

@@ -49,7 +49,7 @@ struct IncrementalEncoder {
     block_checksums: StripeChecksums,
     /// Checksums of the current chunk.
     chunk_checksums: StripeChecksums,
-    encoded_bytes: usize,
+    encoded_bytes_per_shard: usize,
 }
 
 impl IncrementalEncoder {
@@ -70,7 +70,7 @@ impl IncrementalEncoder {
             builder,
             block_checksums: empty_checksums(),
             chunk_checksums: empty_checksums(),
-            encoded_bytes: 0,
+            encoded_bytes_per_shard: 0,
         }
     }
 
@@ -82,8 +82,10 @@ impl IncrementalEncoder {
         } else {
             CHUNK_BYTES
         };
-        let chunk_range =
-            self.encoded_bytes..geometry.shard_bytes.min(self.encoded_bytes + max_bytes);
+        let chunk_range = self.encoded_bytes_per_shard
+            ..geometry
+                .shard_bytes
+                .min(self.encoded_bytes_per_shard + max_bytes);
         let shards = self.builder.shards.iter_mut().enumerate();
         let mut chunks = shards.map(|(shard_index, buffer)| {
             payload_mut(geometry, shard_index, buffer)
@@ -91,12 +93,12 @@ impl IncrementalEncoder {
                 .unwrap_or_default()
         });
         let mut data: [&[u8]; DATA_SHARDS] = [&[]; DATA_SHARDS];
-        for (slot, chunk) in data
+        for (data_entry, chunk) in data
             .iter_mut()
             .take(geometry.shape.data_shards())
             .zip(chunks.by_ref())
         {
-            *slot = chunk;
+            *data_entry = chunk;
         }
         let mut parity: [&mut [u8]; PARITY_SHARDS] =
             array::from_fn(|_| chunks.next().unwrap_or_default());
@@ -119,8 +121,8 @@ impl IncrementalEncoder {
                 return Err(StripeError::BufferTooSmall);
             }
         }
-        self.encoded_bytes = chunk_range.end;
-        Ok(self.encoded_bytes < geometry.shard_bytes)
+        self.encoded_bytes_per_shard = chunk_range.end;
+        Ok(self.encoded_bytes_per_shard < geometry.shard_bytes)
     }
 
     fn finish(self, id: StripeId) -> EncodedStripe {
@@ -131,7 +133,7 @@ impl IncrementalEncoder {
             block_checksums,
             ..
         } = self;
-        let mut digests = [StripeRow::OMITTED; TOTAL_SHARDS];
+        let mut digests = [StripeRow::OMITTED_DIGEST; TOTAL_SHARDS];
         for index in geometry.shape.shards() {
             let checksums = &block_checksums[index.get()];
             digests[index.get()] = shard_digest(id, index, geometry.shard_bytes as u32, checksums);

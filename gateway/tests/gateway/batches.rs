@@ -76,13 +76,13 @@ impl Fixture {
             .await;
     }
 
-    /// Lets the reader read the keys that match `resource` under `condition`.
-    async fn allow_reads(&self, resource: &str, condition: Option<Value>) {
+    /// Lets the reader read the keys that match `key_pattern` under `condition`.
+    async fn allow_reads(&self, key_pattern: &str, condition: Option<Value>) {
         let mut statement = json!({
             "Effect": "Allow",
             "Principal": { "AWS": "arn:aws:iam::000000000000:user/reader" },
             "Action": "s3:GetObject",
-            "Resource": format!("arn:aws:s3:::bucket/{resource}"),
+            "Resource": format!("arn:aws:s3:::bucket/{key_pattern}"),
         });
         if let Some(condition) = condition {
             statement["Condition"] = condition;
@@ -106,7 +106,7 @@ fn put_item(client: &Client, key: &str, bytes: &[u8]) -> PutItem {
     PutItem::new(key, client.adopt_bytes(bytes.into()).freeze())
 }
 
-async fn store(client: &Client, objects: &[(String, Vec<u8>)], options: &PutOptions) {
+async fn put_objects(client: &Client, objects: &[(String, Vec<u8>)], options: &PutOptions) {
     let items = objects
         .iter()
         .map(|(key, bytes)| put_item(client, key, bytes).with_options(options.clone()));
@@ -120,7 +120,7 @@ async fn store(client: &Client, objects: &[(String, Vec<u8>)], options: &PutOpti
 }
 
 /// Returns the data or error code of each item, and the number of bytes that did not fit.
-async fn read(
+async fn get_items(
     client: &Client,
     items: &[GetItem],
     capacity: usize,
@@ -140,7 +140,7 @@ async fn read(
 async fn assert_reads_back(client: &Client, objects: &[(String, Vec<u8>)]) {
     let items: Vec<_> = objects.iter().map(|(key, _)| GetItem::new(key)).collect();
     let total_bytes: usize = objects.iter().map(|(_, bytes)| bytes.len()).sum();
-    let (results, _) = read(client, &items, total_bytes.max(1)).await;
+    let (results, _) = get_items(client, &items, total_bytes.max(1)).await;
     for ((key, bytes), result) in objects.iter().zip(results) {
         assert!(
             result.unwrap() == *bytes,
@@ -167,7 +167,7 @@ async fn every_transport_gives_each_item_its_own_result() {
     for (number, client) in clients.iter().enumerate() {
         let sizes = [4096, 0, 100_000, 1, 700_000, 256 << 10, 17 << 20, 5000];
         let objects = generate_objects(&format!("mixed-{number}"), sizes);
-        store(client, &objects, &PutOptions::default()).await;
+        put_objects(client, &objects, &PutOptions::default()).await;
         assert_reads_back(client, &objects).await;
 
         let item = |index: usize| GetItem::new(&objects[index].0);
@@ -192,7 +192,7 @@ async fn every_transport_gives_each_item_its_own_result() {
             item_error(BUFFER_TOO_SMALL),
         ];
         assert_eq!(
-            read(client, &items, 5000).await,
+            get_items(client, &items, 5000).await,
             (expected, 700_000 + 4096),
             "client {number}"
         );
@@ -214,11 +214,11 @@ async fn every_transport_gives_each_item_its_own_result() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn full_batch_shares_stripes_and_fetches() {
+async fn full_batch_is_packed_into_few_stripes_and_read_with_few_fetches() {
     let fixture = Fixture::start().await;
     let client = fixture.server.client(Provider::Shm, ROOT).await;
     let objects = generate_objects(&"long-prefix".repeat(80), [1000; BATCH_ITEMS_MAX]);
-    store(&client, &objects, &PutOptions::default()).await;
+    put_objects(&client, &objects, &PutOptions::default()).await;
     let stripe_count = fixture.cluster.stripes().await.len();
     assert!(
         stripe_count <= BATCH_ITEMS_MAX / 8,
@@ -242,7 +242,7 @@ async fn full_batch_shares_stripes_and_fetches() {
         .get_many("bucket", &items, client.buffer(1).await.unwrap())
         .await;
     assert!(buffer.is_some() && matches!(result, Err(Error::Buffer(_))));
-    assert_eq!(read(&client, &[], 1).await, (Vec::new(), 0));
+    assert_eq!(get_items(&client, &[], 1).await, (Vec::new(), 0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -250,7 +250,7 @@ async fn ranges_of_lost_damaged_and_slow_disks_are_reconstructed() {
     let mut fixture = Fixture::start().await;
     let client = fixture.server.client(Provider::Shm, ROOT).await;
     let objects = generate_objects("faults", (0..120).map(|number| 1000 + number * 900));
-    store(&client, &objects, &PutOptions::default()).await;
+    put_objects(&client, &objects, &PutOptions::default()).await;
     fixture.cluster.stop_node(0).await;
     let disks = &fixture.cluster.disks;
     disks[&1].set_faults(Faults {
@@ -290,13 +290,13 @@ async fn each_key_is_authorized_and_audited() {
         headers: Headers(vec![("x-amz-tagging".to_owned(), "shared=yes".to_owned())]),
         ..PutOptions::default()
     };
-    store(
+    put_objects(
         &root,
         &[("open/a".to_owned(), b"a".to_vec())],
         &PutOptions::default(),
     )
     .await;
-    store(
+    put_objects(
         &root,
         &[("closed/b".to_owned(), b"b".to_vec())],
         &tagging_options,
@@ -311,7 +311,7 @@ async fn each_key_is_authorized_and_audited() {
     items[3].range = Range::From(100, None);
     let denied = || item_error("AccessDenied");
     assert_eq!(
-        read(&reader, &items, 100).await.0,
+        get_items(&reader, &items, 100).await.0,
         [Ok(b"a".to_vec()), denied(), denied(), denied()]
     );
     let audited_reads = || {
@@ -346,7 +346,7 @@ async fn each_key_is_authorized_and_audited() {
         denied(),
         item_error("InvalidRange"),
     ];
-    assert_eq!(read(&reader, &items, 100).await.0, expected);
+    assert_eq!(get_items(&reader, &items, 100).await.0, expected);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -356,15 +356,15 @@ async fn customer_key_applies_to_every_item() {
     config.customer_key = Some(CustomerKey([7; 32]));
     let client = Client::connect(config).await.unwrap();
     let objects = generate_objects("secret", [10, 70_000, 300_000]);
-    store(&client, &objects, &PutOptions::default()).await;
+    put_objects(&client, &objects, &PutOptions::default()).await;
     assert_reads_back(&client, &objects).await;
     let keyless_client = fixture.server.client(Provider::Shm, ROOT).await;
-    let (results, _) = read(&keyless_client, &[GetItem::new("secret/0")], 100).await;
+    let (results, _) = get_items(&keyless_client, &[GetItem::new("secret/0")], 100).await;
     assert!(results[0].is_err());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn item_that_fails_midway_leaves_no_gap_for_its_retry() {
+async fn item_that_fails_midway_takes_no_buffer_space() {
     let model = crate::native_front::model_with_bucket().await;
     let server = RdmaTestServer::start(model, |_| {}).await;
     let mut config = server.config(Provider::Shm, crate::native_front::ALICE);
@@ -406,7 +406,7 @@ async fn gateway_rejects_batches_that_break_the_limits() {
     let mut client = RawClient::log_in(&server.tcp, crate::native_front::ALICE)
         .await
         .unwrap();
-    for (id, count, sent_count, code) in [
+    for (id, announced_count, sent_count, code) in [
         (1, u32::MAX, 1, "InvalidArgument"),
         (2, 1, 2, "InvalidArgument"),
         (3, 2, 1, "RequestTimeout"),
@@ -416,7 +416,7 @@ async fn gateway_rejects_batches_that_break_the_limits() {
             key: String::new(),
             expected_owner: None,
             operation: Operation::GetMany {
-                count,
+                count: announced_count,
                 destination: None,
             },
         };
@@ -470,7 +470,7 @@ mod verbs {
         let fixture = Fixture::start_with_nodes(3).await;
         let client = fixture.server.client(Provider::Verbs, ROOT).await;
         let objects = generate_objects("verbs", [4096, 0, 1, 100_000, 1_200_000, 5000]);
-        store(&client, &objects, &PutOptions::default()).await;
+        put_objects(&client, &objects, &PutOptions::default()).await;
         assert_reads_back(&client, &objects).await;
 
         let items = ["verbs/0", "missing", "verbs/3", "verbs/5"].map(GetItem::new);

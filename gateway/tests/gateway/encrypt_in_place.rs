@@ -97,7 +97,7 @@ impl EncryptionFixture {
 
     /// Returns a snapshot of a GET response (headers and body hash) without the encryption header.
     /// Also returns whether that header was present.
-    async fn snapshot_response(&self, path: &str) -> (Vec<String>, bool) {
+    async fn snapshot_get_response(&self, path: &str) -> (Vec<String>, bool) {
         let mut response = self
             .send(TestRequest::new("GET", path, ROOT).header("x-amz-checksum-mode", "ENABLED"))
             .await;
@@ -125,19 +125,22 @@ impl EncryptionFixture {
     async fn encrypt_and_compare(
         &self,
         bucket: &str,
-        objects: &[String],
-        subresources: &[&str],
+        object_paths: &[String],
+        subresource_paths: &[&str],
     ) -> EncryptionProgress {
         let mut expected_snapshots = Vec::new();
-        for path in objects {
-            expected_snapshots.push((path.as_str(), (self.snapshot_response(path).await.0, true)));
+        for path in object_paths {
+            expected_snapshots.push((
+                path.as_str(),
+                (self.snapshot_get_response(path).await.0, true),
+            ));
         }
-        for path in subresources {
-            expected_snapshots.push((*path, self.snapshot_response(path).await));
+        for path in subresource_paths {
+            expected_snapshots.push((*path, self.snapshot_get_response(path).await));
         }
         let progress = self.encrypt(bucket, &EncryptionScope::default()).await;
         for (path, expected) in expected_snapshots {
-            assert_eq!(self.snapshot_response(path).await, expected, "{path}");
+            assert_eq!(self.snapshot_get_response(path).await, expected, "{path}");
         }
         progress
     }
@@ -304,12 +307,12 @@ async fn multipart_object_keeps_its_parts_and_its_plaintext_is_released() {
     fixture
         .encrypt_and_compare("bucket", &objects, &["/bucket?versions", "/bucket?uploads"])
         .await;
-    let plaintext_released_future = async {
+    let wait_for_plaintext_release = async {
         while !fixture.stripe_ids().await.is_disjoint(&plaintext_stripes) {
             sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(Duration::from_secs(60), plaintext_released_future)
+    timeout(Duration::from_secs(60), wait_for_plaintext_release)
         .await
         .expect("the plaintext stripes must be released");
     assert_eq!(
@@ -320,12 +323,12 @@ async fn multipart_object_keeps_its_parts_and_its_plaintext_is_released() {
     fixture
         .send(TestRequest::new("DELETE", "/bucket/k", ROOT))
         .await;
-    let all_released_future = async {
+    let wait_for_all_stripes_released = async {
         while !fixture.stripe_ids().await.is_empty() {
             sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(Duration::from_secs(60), all_released_future)
+    timeout(Duration::from_secs(60), wait_for_all_stripes_released)
         .await
         .expect("the encrypted stripes must be released");
 }
@@ -386,7 +389,7 @@ async fn reader_opened_before_encryption_still_sees_plaintext_segments() {
             };
             (gateway.metadata().group_of(bucket.id, &key), query)
         };
-        gateway.index_query(&Root, make_query).await.unwrap()
+        gateway.query_group(&Root, make_query).await.unwrap()
     };
     let segments_before = query_segments().await;
     assert!(
@@ -458,5 +461,5 @@ async fn resume_key_advances_only_after_all_versions_of_a_key_are_encrypted() {
         .await
         .unwrap();
     assert_eq!(resume_keys, ["a", "a", "b"].map(|key| Some(key.to_owned())));
-    assert!(!fixture.snapshot_response("/bucket/a").await.1);
+    assert!(!fixture.snapshot_get_response("/bucket/a").await.1);
 }

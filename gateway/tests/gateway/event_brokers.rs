@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 type SharedState<T> = Arc<Mutex<T>>;
 
 /// Starts a listener that serves each connection in its own task.
-async fn listen<T, F>(
+async fn spawn_mock_listener<T, F>(
     state: &SharedState<T>,
     serve_connection: fn(TcpStream, SharedState<T>) -> F,
 ) -> SocketAddr
@@ -62,15 +62,15 @@ struct MockNats {
     allows_subscribe: bool,
     /// The acknowledgement sent for each publish that has a reply subject, which is how JetStream
     /// clients publish.
-    reply: &'static str,
+    jetstream_ack: &'static str,
     published_payloads: Vec<String>,
     /// Incrementing this makes the server close each existing connection as stale when its next
     /// command arrives.
-    generation: u32,
+    connection_generation: u32,
 }
 
 async fn serve_nats(stream: TcpStream, state: SharedState<MockNats>) -> io::Result<()> {
-    let (mut stream, generation) = (BufReader::new(stream), state.lock().generation);
+    let (mut stream, generation) = (BufReader::new(stream), state.lock().connection_generation);
     stream.write_all(b"INFO {\"headers\":true}\r\n").await?;
     loop {
         let (mut line, mut payload) = (String::new(), String::new());
@@ -80,7 +80,7 @@ async fn serve_nats(stream: TcpStream, state: SharedState<MockNats>) -> io::Resu
         if line.starts_with("PUB ") {
             stream.read_line(&mut payload).await?;
         }
-        if state.lock().generation != generation {
+        if state.lock().connection_generation != generation {
             return stream.write_all(b"-ERR 'Stale Connection'\r\n").await;
         }
         let response = {
@@ -105,7 +105,11 @@ async fn serve_nats(stream: TcpStream, state: SharedState<MockNats>) -> io::Resu
                 }
                 ["PUB", _, inbox, _] => {
                     state.published_payloads.push(payload.trim_end().to_owned());
-                    format!("MSG {inbox} 1 {}\r\n{}\r\n", state.reply.len(), state.reply)
+                    format!(
+                        "MSG {inbox} 1 {}\r\n{}\r\n",
+                        state.jetstream_ack.len(),
+                        state.jetstream_ack
+                    )
                 }
                 _ => String::new(),
             }
@@ -116,7 +120,10 @@ async fn serve_nats(stream: TcpStream, state: SharedState<MockNats>) -> io::Resu
 
 async fn start_nats(uses_jetstream: bool) -> (SharedState<MockNats>, Producer) {
     let state = SharedState::<MockNats>::default();
-    let address = format!("nats://user:p%40ss@{}", listen(&state, serve_nats).await);
+    let address = format!(
+        "nats://user:p%40ss@{}",
+        spawn_mock_listener(&state, serve_nats).await
+    );
     (
         state,
         Producer::new(EventTarget::Nats {
@@ -135,7 +142,7 @@ async fn nats_user_needs_only_the_permission_to_publish() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_event_counts_as_delivered_while_the_nats_permission_is_revoked() {
+async fn sends_fail_while_nats_publish_permission_is_revoked() {
     let (server, producer) = start_nats(false).await;
     let events: Vec<_> = (0..40).map(|number| number.to_string()).collect();
     for is_denied in [false, true, false] {
@@ -157,7 +164,7 @@ async fn no_event_counts_as_delivered_while_the_nats_permission_is_revoked() {
 async fn connection_closed_while_idle_is_replaced_without_an_error() {
     let (server, producer) = start_nats(false).await;
     producer.send("a").await.unwrap();
-    server.lock().generation += 1;
+    server.lock().connection_generation += 1;
     producer.send("b").await.unwrap();
     assert_eq!(server.lock().published_payloads, ["a", "b"]);
 }
@@ -176,7 +183,7 @@ async fn jetstream_event_is_delivered_only_when_the_stream_acknowledges_it() {
         (r#"{"error":{"description":"full"},"seq":0}"#, false),
         ("hello", false),
     ] {
-        server.lock().reply = reply;
+        server.lock().jetstream_ack = reply;
         assert_eq!(producer.send("a").await.is_ok(), is_stored, "{reply}");
     }
 }
@@ -187,10 +194,10 @@ struct MockKafka {
     /// The port of each partition's leader.
     leader_ports: Vec<u16>,
     /// Port of the broker that reads requests but never responds.
-    hung_port: u16,
+    hung_broker_port: u16,
     throttle_ms: i32,
     /// The partition and record batch of each accepted Produce request.
-    records: Vec<(i32, Bytes)>,
+    produced_batches: Vec<(i32, Bytes)>,
 }
 
 fn put_kafka_string(out: &mut Vec<u8>, text: &str) {
@@ -236,16 +243,16 @@ impl MockKafka {
     }
 
     /// Handles a Produce request (version 7).
-    fn handle_produce(&mut self, port: u16, mut request: Bytes, out: &mut Vec<u8>) {
+    fn handle_produce(&mut self, broker_port: u16, mut request: Bytes, out: &mut Vec<u8>) {
         skip_kafka_string(&mut request);
         assert_eq!(request.get_i16(), -1, "acks=all");
         request.advance(8);
         skip_kafka_string(&mut request);
         let (_, partition, length) = (request.get_i32(), request.get_i32(), request.get_i32());
         assert_eq!(request.len(), length as usize);
-        let is_leader = self.leader_ports[partition as usize] == port;
+        let is_leader = self.leader_ports[partition as usize] == broker_port;
         if is_leader {
-            self.records.push((partition, request));
+            self.produced_batches.push((partition, request));
         }
         out.put_i32(1);
         put_kafka_string(out, "events");
@@ -262,27 +269,35 @@ async fn serve_kafka(mut stream: TcpStream, state: SharedState<MockKafka>) -> io
     loop {
         let mut request = vec![0; stream.read_u32().await? as usize];
         stream.read_exact(&mut request).await?;
-        if state.lock().hung_port == port {
+        if state.lock().hung_broker_port == port {
             std::future::pending::<()>().await;
         }
         let mut request = Bytes::from(request);
         let (api_key, version) = (request.get_i16(), request.get_i16());
-        let mut out = request.get_i32().to_be_bytes().to_vec();
+        let mut response_bytes = request.get_i32().to_be_bytes().to_vec();
         skip_kafka_string(&mut request);
         match (api_key, version) {
-            (0, 7) => state.lock().handle_produce(port, request, &mut out),
-            (3, 4) => state.lock().write_metadata_response(&mut out),
+            (0, 7) => state
+                .lock()
+                .handle_produce(port, request, &mut response_bytes),
+            (3, 4) => state.lock().write_metadata_response(&mut response_bytes),
             (18, _) => {
-                out.put_i16(if version == 0 { 0 } else { 35 });
-                out.put_i32(3);
+                response_bytes.put_i16(if version == 0 { 0 } else { 35 });
+                response_bytes.put_i32(3);
                 [0, 3, 11, 3, 0, 12, 18, 0, 0]
                     .into_iter()
-                    .for_each(|field| out.put_i16(field));
+                    .for_each(|field| response_bytes.put_i16(field));
             }
             other => panic!("unexpected request {other:?}"),
         }
         stream
-            .write_all(&[&(out.len() as u32).to_be_bytes(), &out[..]].concat())
+            .write_all(
+                &[
+                    &(response_bytes.len() as u32).to_be_bytes(),
+                    &response_bytes[..],
+                ]
+                .concat(),
+            )
             .await?;
     }
 }
@@ -291,8 +306,8 @@ async fn serve_kafka(mut stream: TcpStream, state: SharedState<MockKafka>) -> io
 async fn start_kafka() -> (SharedState<MockKafka>, [u16; 2], Producer) {
     let state = SharedState::<MockKafka>::default();
     let addresses = [
-        listen(&state, serve_kafka).await,
-        listen(&state, serve_kafka).await,
+        spawn_mock_listener(&state, serve_kafka).await,
+        spawn_mock_listener(&state, serve_kafka).await,
     ];
     state.lock().leader_ports = vec![addresses[0].port()];
     let brokers = addresses.iter().map(SocketAddr::to_string).collect();
@@ -311,12 +326,12 @@ async fn throttled_produce_request_is_not_resent_and_delays_the_next_one() {
     producer.send("first").await.unwrap();
     producer.send("second").await.unwrap();
     assert!(started_at.elapsed() >= Duration::from_millis(300));
-    let records = cluster.lock().records.clone();
-    assert_eq!(records.len(), 2);
+    let batches = cluster.lock().produced_batches.clone();
+    assert_eq!(batches.len(), 2);
     // A record ends with the key and the value, each preceded by its zigzag-encoded length, and
     // then a header count of zero.
     assert!(
-        records[0].1.ends_with(b"\x0afirst\x0afirst\0") && records[1].1.ends_with(b"\x0csecond\0")
+        batches[0].1.ends_with(b"\x0afirst\x0afirst\0") && batches[1].1.ends_with(b"\x0csecond\0")
     );
 }
 
@@ -324,14 +339,14 @@ async fn throttled_produce_request_is_not_resent_and_delays_the_next_one() {
 async fn delivery_moves_from_a_hung_kafka_broker_to_the_new_leader() {
     let (cluster, [first_port, second_port], producer) = start_kafka().await;
     producer.send("a").await.unwrap();
-    cluster.lock().hung_port = first_port;
+    cluster.lock().hung_broker_port = first_port;
     cluster.lock().leader_ports = vec![second_port];
     // The first attempt goes to the hung broker and times out, unless the producer happens to
     // refresh its partition leaders first.
     if producer.send("b").await.is_err() {
         producer.send("b").await.unwrap();
     }
-    assert_eq!(cluster.lock().records.len(), 2);
+    assert_eq!(cluster.lock().produced_batches.len(), 2);
 }
 
 #[tokio::test]
@@ -342,7 +357,7 @@ async fn event_rejected_by_a_former_leader_is_sent_to_the_new_leader() {
     if producer.send("b").await.is_err() {
         producer.send("b").await.unwrap();
     }
-    assert_eq!(cluster.lock().records.len(), 2);
+    assert_eq!(cluster.lock().produced_batches.len(), 2);
 }
 
 #[tokio::test]
@@ -350,12 +365,12 @@ async fn added_kafka_partitions_are_used() {
     let (cluster, [_, second_port], producer) = start_kafka().await;
     producer.send("a").await.unwrap();
     cluster.lock().leader_ports.push(second_port);
-    let new_partition_future = async {
+    let send_until_new_partition_is_used = async {
         for number in 0_u32.. {
             producer.send(&number.to_string()).await.unwrap();
             if cluster
                 .lock()
-                .records
+                .produced_batches
                 .iter()
                 .any(|(partition, _)| *partition == 1)
             {
@@ -364,7 +379,7 @@ async fn added_kafka_partitions_are_used() {
             sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(Duration::from_secs(60), new_partition_future)
+    timeout(Duration::from_secs(60), send_until_new_partition_is_used)
         .await
         .expect("an event should reach the new partition");
 }

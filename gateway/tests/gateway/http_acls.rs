@@ -28,8 +28,9 @@ async fn acls_match_s3_and_new_buckets_use_cluster_defaults() {
     let gateway = cluster.gateway().await;
     let (address, server_task) = serve(&gateway).await;
 
-    let create_bucket = async |name: &str| {
-        let request = TestRequest::new("PUT", name, USERS[0]).header("x-amz-acl", "public-read");
+    let create_bucket = async |bucket_path: &str| {
+        let request =
+            TestRequest::new("PUT", bucket_path, USERS[0]).header("x-amz-acl", "public-read");
         let response = request.send(address).await;
         (
             response.status.as_u16(),
@@ -51,7 +52,7 @@ async fn acls_match_s3_and_new_buckets_use_cluster_defaults() {
         };
         let documents = vec![(DOCUMENT_NAME.to_owned(), Some(defaults.to_text()))];
         let change = IdentityChange {
-            revision,
+            expected_revision: revision,
             documents,
             ..IdentityChange::default()
         };

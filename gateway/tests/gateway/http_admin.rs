@@ -40,7 +40,7 @@ async fn get(address: SocketAddr, user: (&str, &str), path: &str) -> Value {
     serde_json::from_str(&response.text()).unwrap()
 }
 
-async fn expect_error(
+async fn admin_request_expecting_error(
     address: SocketAddr,
     user: (&str, &str),
     method: &'static str,
@@ -66,7 +66,7 @@ async fn call_iam(address: SocketAddr, form: &str) {
 }
 
 /// Replaces Alice's IAM policy with one that allows only `action`.
-async fn allow_alice_only(address: SocketAddr, action: &str) {
+async fn set_alices_only_allowed_action(address: SocketAddr, action: &str) {
     let policy = json!({
         "Version": "2012-10-17", "Statement": [{ "Effect": "Allow", "Action": action, "Resource": "*" }],
     });
@@ -88,7 +88,7 @@ fn is_draining(map: &ClusterMap, node: u32) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn permissions_control_cluster_view_and_node_drain() {
+async fn viewing_cluster_and_draining_node_require_separate_permissions() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     let (address, server_task) = serve(&gateway).await;
@@ -148,14 +148,15 @@ async fn permissions_control_cluster_view_and_node_drain() {
         "services",
         "deployment",
     ] {
-        let (status, error_body) = expect_error(address, ALICE, "GET", path, "").await;
+        let (status, error_body) =
+            admin_request_expecting_error(address, ALICE, "GET", path, "").await;
         assert_eq!(
             (status, &error_body["code"]),
             (403, &json!("AccessDenied")),
             "{path}"
         );
     }
-    allow_alice_only(address, "tenfour:GetCluster").await;
+    set_alices_only_allowed_action(address, "tenfour:GetCluster").await;
     assert_eq!(
         get(address, ALICE, "cluster").await["cluster"],
         cluster_info["cluster"]
@@ -166,22 +167,25 @@ async fn permissions_control_cluster_view_and_node_drain() {
     );
     let force_body = r#"{"force": true}"#;
     assert_eq!(
-        expect_error(address, ALICE, "POST", "nodes/3/drain", force_body)
+        admin_request_expecting_error(address, ALICE, "POST", "nodes/3/drain", force_body)
             .await
             .0,
         403
     );
-    assert!(!is_draining(&*cluster.sync_nodes_to_map().await, 3));
+    assert!(!is_draining(&*cluster.push_latest_map_to_nodes().await, 3));
 
     // Even with the permission, a drain without `force` is rejected with a warning about its cost.
     // It succeeds with `force`.
-    allow_alice_only(address, "tenfour:UpdateCluster").await;
+    set_alices_only_allowed_action(address, "tenfour:UpdateCluster").await;
     assert_eq!(
-        expect_error(address, ALICE, "GET", "cluster", "").await.0,
+        admin_request_expecting_error(address, ALICE, "GET", "cluster", "")
+            .await
+            .0,
         403,
         "the new policy must replace the one that allowed GetCluster"
     );
-    let (status, error_body) = expect_error(address, ALICE, "POST", "nodes/3/drain", "").await;
+    let (status, error_body) =
+        admin_request_expecting_error(address, ALICE, "POST", "nodes/3/drain", "").await;
     assert_eq!(
         (status, &error_body["code"], &error_body["overridden_by"]),
         (409, &json!("Costly"), &json!("force"))
@@ -200,7 +204,7 @@ async fn permissions_control_cluster_view_and_node_drain() {
         drain_response.status,
         drain_response.text()
     );
-    assert!(is_draining(&*cluster.sync_nodes_to_map().await, 3));
+    assert!(is_draining(&*cluster.push_latest_map_to_nodes().await, 3));
     // The state may be draining or already drained, since the node holds no data.
     assert_ne!(
         get(address, ROOT, "cluster").await["nodes"][3]["state"],
@@ -213,7 +217,7 @@ async fn permissions_control_cluster_view_and_node_drain() {
         "{}",
         add_response.text()
     );
-    assert!(!is_draining(&*cluster.sync_nodes_to_map().await, 3));
+    assert!(!is_draining(&*cluster.push_latest_map_to_nodes().await, 3));
     server_task.abort();
     gateway.shutdown().await;
 }
@@ -319,7 +323,8 @@ async fn usage_traffic_and_explain_endpoints_report_data_and_reject_bad_input() 
         ("GET", "usage?limit=0", "", 400, "InvalidRequest"),
         ("GET", "audit", "", 404, "NotRemembered"),
     ] {
-        let (actual_status, error_body) = expect_error(address, ROOT, method, path, body).await;
+        let (actual_status, error_body) =
+            admin_request_expecting_error(address, ROOT, method, path, body).await;
         assert_eq!(
             (actual_status, &error_body["code"]),
             (status, &json!(code)),

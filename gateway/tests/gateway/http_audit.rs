@@ -31,7 +31,7 @@ fn open_audit_log(path: &Path, on_failure: OnFailure) -> AuditLog {
     AuditLog::open(AuditConfig { target, on_failure }).unwrap()
 }
 
-fn model_with_users() -> Model {
+fn model_backend_with_users() -> Model {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
     model.add_user(BOB.0, BOB.1, false);
@@ -78,12 +78,12 @@ fn json_field<'a>(line: &'a str, name: &str) -> &'a str {
 async fn each_request_logs_one_line_without_secrets() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("audit.log");
-    let audit_log = open_audit_log(&path, OnFailure::Drop);
+    let audit_log = open_audit_log(&path, OnFailure::DropLines);
     let config = HttpConfig {
         audit: audit_log.clone(),
         ..HttpConfig::default()
     };
-    let server = ModelServer::with_model(model_with_users(), config).await;
+    let server = ModelServer::with_model(model_backend_with_users(), config).await;
     send_ok(put_request("/photos", ""), server.address).await;
     send_ok(
         put_request("/photos/a%20b", "hello").header("user-agent", "test \"1\""),
@@ -173,7 +173,7 @@ async fn http_requests_are_rejected_while_required_audit_log_is_unwritable() {
     let path = log_dir.join("audit.log");
     let audit_log = open_audit_log(&path, OnFailure::Reject);
     let server = ModelServer::with_model(
-        model_with_users(),
+        model_backend_with_users(),
         HttpConfig {
             audit: audit_log.clone(),
             ..HttpConfig::default()
@@ -223,7 +223,7 @@ async fn http_requests_are_rejected_while_required_audit_log_is_unwritable() {
 async fn requests_over_rdma_are_logged_too() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("audit.log");
-    let audit_log = open_audit_log(&path, OnFailure::Drop);
+    let audit_log = open_audit_log(&path, OnFailure::DropLines);
     let model = native_front::model_with_bucket().await;
     let other_users_bucket = BucketName::new("theirs").unwrap();
     let create_bucket_command = ClusterCommand::CreateBucket {
@@ -246,19 +246,19 @@ async fn requests_over_rdma_are_logged_too() {
     rdma_server.stop().await;
     audit_log.close().await;
     let log = std::fs::read_to_string(&path).unwrap();
-    let request_fields = |line| {
+    let extract_request_fields = |line| {
         ["transport", "access_key", "method", "path", "status"].map(|name| json_field(line, name))
     };
-    let lines: Vec<_> = log.lines().map(request_fields).collect();
+    let lines: Vec<_> = log.lines().map(extract_request_fields).collect();
     let expected = [
         ["rdma", "ALICE", "PUT", "/photos/a%20b", "200"],
         ["rdma", "ALICE", "DELETE", "/theirs/k", "null"],
     ];
     assert_eq!(lines, expected, "{log}");
-    let decision_fields = |line| {
+    let extract_decision_fields = |line| {
         ["principal", "action", "resource", "decision", "reason"].map(|name| json_field(line, name))
     };
-    let lines: Vec<_> = log.lines().map(decision_fields).collect();
+    let lines: Vec<_> = log.lines().map(extract_decision_fields).collect();
     let alice_arn = "arn:aws:iam::000000000000:user/ALICE";
     let owner_reason = "the bucket owner has full access";
     let expected = [
@@ -344,8 +344,8 @@ fn put_logging_request(target_bucket: &str, extra_xml: &str) -> TestRequest {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bucket_log_is_delivered_to_configured_target() {
-    let model = model_with_users();
+async fn access_log_is_delivered_to_target_bucket() {
+    let model = model_backend_with_users();
     let server = ModelServer::with_model(model.clone(), HttpConfig::default()).await;
     for bucket in ["/photos", "/logs"] {
         send_ok(put_request(bucket, ""), server.address).await;

@@ -36,13 +36,17 @@ impl AuditedServer {
             audit: audit_log,
         };
         audited_server
-            .send_and_read_lines(request_with_body("PUT", "/photos", ""), 1)
+            .send_and_read_audit_lines(request_with_body("PUT", "/photos", ""), 1)
             .await;
         audited_server
     }
 
     /// Sends a request, and waits until the audit log has `line_count` lines for it.
-    async fn send_and_read_lines(&self, request: TestRequest, line_count: usize) -> Vec<Value> {
+    async fn send_and_read_audit_lines(
+        &self,
+        request: TestRequest,
+        line_count: usize,
+    ) -> Vec<Value> {
         let response = request.send(self.server.address).await;
         let request_id = response.headers["x-amz-request-id"].to_str().unwrap();
         let started_at = Instant::now();
@@ -88,18 +92,30 @@ async fn main_action_is_logged_when_additional_permissions_are_checked() {
     let audited_server = AuditedServer::start().await;
     let tagged_put = request_with_body("PUT", "/photos/a", "x").header("x-amz-tagging", "a=b");
     assert_eq!(
-        summarize_audit_lines(&audited_server.send_and_read_lines(tagged_put, 1).await),
+        summarize_audit_lines(
+            &audited_server
+                .send_and_read_audit_lines(tagged_put, 1)
+                .await
+        ),
         ["s3:PutObject photos/a allow"]
     );
     let missing_key_get = TestRequest::new("GET", "/photos/missing", ALICE);
     assert_eq!(
-        summarize_audit_lines(&audited_server.send_and_read_lines(missing_key_get, 1).await),
+        summarize_audit_lines(
+            &audited_server
+                .send_and_read_audit_lines(missing_key_get, 1)
+                .await
+        ),
         ["s3:GetObject photos/missing allow NoSuchKey"]
     );
-    let bypass_request = TestRequest::new("DELETE", "/photos/a", ALICE)
+    let governance_bypass_delete = TestRequest::new("DELETE", "/photos/a", ALICE)
         .header("x-amz-bypass-governance-retention", "true");
     assert_eq!(
-        summarize_audit_lines(&audited_server.send_and_read_lines(bypass_request, 1).await),
+        summarize_audit_lines(
+            &audited_server
+                .send_and_read_audit_lines(governance_bypass_delete, 1)
+                .await
+        ),
         ["s3:DeleteObject photos/a allow"]
     );
     audited_server.server.stop().await;
@@ -113,7 +129,7 @@ async fn creating_bucket_with_settings_is_logged_as_create_bucket() {
     assert_eq!(
         summarize_audit_lines(
             &audited_server
-                .send_and_read_lines(create_with_ownership, 1)
+                .send_and_read_audit_lines(create_with_ownership, 1)
                 .await
         ),
         ["s3:CreateBucket owned allow"]
@@ -124,7 +140,7 @@ async fn creating_bucket_with_settings_is_logged_as_create_bucket() {
     assert_eq!(
         summarize_audit_lines(
             &audited_server
-                .send_and_read_lines(create_with_tags, 1)
+                .send_and_read_audit_lines(create_with_tags, 1)
                 .await
         ),
         ["s3:CreateBucket tagged allow"]
@@ -136,10 +152,10 @@ async fn creating_bucket_with_settings_is_logged_as_create_bucket() {
 async fn copy_logs_its_source() {
     let audited_server = AuditedServer::start().await;
     audited_server
-        .send_and_read_lines(request_with_body("PUT", "/photos/a", "x"), 1)
+        .send_and_read_audit_lines(request_with_body("PUT", "/photos/a", "x"), 1)
         .await;
     audited_server
-        .send_and_read_lines(
+        .send_and_read_audit_lines(
             TestRequest::new("PUT", "/bobs", BOB).header("content-length", "0"),
             1,
         )
@@ -147,7 +163,7 @@ async fn copy_logs_its_source() {
     let copy_request =
         |source| TestRequest::new("PUT", "/photos/b", ALICE).header("x-amz-copy-source", source);
     let lines = audited_server
-        .send_and_read_lines(copy_request("photos/a"), 2)
+        .send_and_read_audit_lines(copy_request("photos/a"), 2)
         .await;
     assert_eq!(
         summarize_audit_lines(&lines),
@@ -162,7 +178,7 @@ async fn copy_logs_its_source() {
         "the response bytes should be counted only in the request's first audit line"
     );
     let lines = audited_server
-        .send_and_read_lines(copy_request("bobs/secret"), 2)
+        .send_and_read_audit_lines(copy_request("bobs/secret"), 2)
         .await;
     assert_eq!(
         summarize_audit_lines(&lines)[1],
@@ -178,14 +194,14 @@ async fn multi_object_delete_logs_each_key_with_its_outcome() {
     let policy = json!({ "Version": "2012-10-17", "Statement": [deny_statement] }).to_string();
     assert_eq!(
         audited_server
-            .send_and_read_lines(request_with_body("PUT", "/photos?policy", &policy), 1)
+            .send_and_read_audit_lines(request_with_body("PUT", "/photos?policy", &policy), 1)
             .await[0]["error"],
         Value::Null
     );
     let body = "<Delete><Object><Key>a</Key></Object><Object><Key>kept</Key></Object>\
                 <Object><Key>b</Key><VersionId>null</VersionId></Object></Delete>";
     let lines = audited_server
-        .send_and_read_lines(request_with_body("POST", "/photos?delete", body), 3)
+        .send_and_read_audit_lines(request_with_body("POST", "/photos?delete", body), 3)
         .await;
     let expected = [
         "s3:DeleteObject photos/a allow",

@@ -170,7 +170,7 @@ async fn stalled_uploads_release_memory_and_complete() {
     let gateway = cluster.gateway_with(config).await;
     let (address, server_task) = serve(&gateway).await;
     let body = pattern(1, 11 << 20);
-    for bytes_sent in [0, 1 << 20] {
+    for bytes_sent_before_stall in [0, 1 << 20] {
         let mut stalled_uploads = Vec::new();
         for key in ["first", "second"] {
             let request = TestRequest::new("PUT", &format!("/bucket/{key}"), ROOT);
@@ -182,14 +182,20 @@ async fn stalled_uploads_release_memory_and_complete() {
                 .write_all(request.request_head_text(address).as_bytes())
                 .await
                 .unwrap();
-            client.write_all(&body[..bytes_sent]).await.unwrap();
+            client
+                .write_all(&body[..bytes_sent_before_stall])
+                .await
+                .unwrap();
             stalled_uploads.push((key, client));
         }
         // Let the stalled uploads take all the memory that they can.
         tokio::time::sleep(Duration::from_secs(1)).await;
         round_trip(&gateway, "other", 2, 12 << 20).await;
         for (key, mut client) in stalled_uploads {
-            client.write_all(&body[bytes_sent..]).await.unwrap();
+            client
+                .write_all(&body[bytes_sent_before_stall..])
+                .await
+                .unwrap();
             let mut response = Vec::new();
             client.read_to_end(&mut response).await.unwrap();
             assert!(

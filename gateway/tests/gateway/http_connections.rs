@@ -45,10 +45,10 @@ async fn start_server_with_pending_upload(
 
 async fn finish_upload(upload_connection: &mut TcpStream) {
     upload_connection.write_all(b"world").await.unwrap();
-    assert_served(upload_connection).await;
+    assert_receives_200(upload_connection).await;
 }
 
-async fn assert_served(connection: &mut TcpStream) {
+async fn assert_receives_200(connection: &mut TcpStream) {
     let mut response = [0; 15];
     timeout(
         Duration::from_secs(20),
@@ -102,7 +102,7 @@ async fn shutdown_drains_requests_before_closing_the_port() {
     let started_at = Instant::now();
     stop_task.await.unwrap();
     assert!(started_at.elapsed() < Duration::from_secs(10));
-    assert_eq!(model.counts(), (1, 0));
+    assert_eq!(model.object_and_upload_counts(), (1, 0));
     assert!(
         TcpStream::connect(address).await.is_err(),
         "the port must be closed after the shutdown"
@@ -121,7 +121,7 @@ async fn idle_connections_are_evicted_for_new_clients() {
             .write_all(health_request.as_bytes())
             .await
             .unwrap();
-        assert_served(&mut connection).await;
+        assert_receives_200(&mut connection).await;
         idle_connections.push(connection);
     }
     // The server has closed the oldest idle connection, but not the one with the pending upload.
@@ -135,7 +135,7 @@ async fn idle_connections_are_evicted_for_new_clients() {
 }
 
 #[tokio::test]
-async fn burst_of_clients_is_served_while_others_are_busy() {
+async fn burst_of_clients_is_served_through_the_last_free_connection() {
     let (server, upload_connection) = start_server_with_pending_upload(2, 0).await;
     let health_request = || {
         Request::get(HEALTH_PATH)
@@ -159,12 +159,12 @@ async fn burst_of_clients_is_served_while_others_are_busy() {
 async fn connection_waiting_at_the_limit_signals_shortage() {
     let (server, upload_connection) = start_server_with_pending_upload(1, 0).await;
     let waiting_connection = TcpStream::connect(server.address).await.unwrap();
-    let shortage_future = async {
-        while !server.shortage.is_active() {
+    let wait_for_shortage = async {
+        while !server.connection_shortage.is_active() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(Duration::from_secs(12), shortage_future)
+    timeout(Duration::from_secs(12), wait_for_shortage)
         .await
         .expect("the server should signal a connection shortage while a client waits");
     drop((upload_connection, waiting_connection));

@@ -36,7 +36,7 @@ async fn start_console(sign_in_providers: Vec<SignInConfig>) -> ModelServer {
     model.add_user(ROOT.0, ROOT.1, true);
     let console = Some(ConsoleConfig {
         s3_port: 9000,
-        sign_in: sign_in_providers,
+        sign_in_providers,
     });
     let audit_log = AuditLog::default().with_recent_requests();
     let admin_config = AdminConfig {
@@ -65,7 +65,7 @@ async fn browser_get(address: SocketAddr, path: &str, headers: &[(&str, &str)]) 
     send(address, request.body(Full::default()).unwrap()).await
 }
 
-fn header<'a>(response: &'a TestResponse, name: &str) -> &'a str {
+fn header_or_empty<'a>(response: &'a TestResponse, name: &str) -> &'a str {
     response
         .headers
         .get(name)
@@ -78,34 +78,43 @@ async fn pages_have_strict_content_security_policy() {
     for path in ["/", "/-/console"] {
         let response = browser_get(server.address, path, &[]).await;
         assert_eq!(
-            (response.status, header(&response, "location")),
+            (response.status, header_or_empty(&response, "location")),
             (StatusCode::SEE_OTHER, "/-/console/")
         );
     }
     let page_response = browser_get(server.address, "/-/console/", &[]).await;
     assert_eq!(
-        (page_response.status, header(&page_response, "content-type")),
+        (
+            page_response.status,
+            header_or_empty(&page_response, "content-type")
+        ),
         (StatusCode::OK, "text/html; charset=utf-8")
     );
     assert_eq!(
-        header(&page_response, "content-security-policy"),
+        header_or_empty(&page_response, "content-security-policy"),
         PAGE_CONTENT_SECURITY_POLICY
     );
-    assert_eq!(header(&page_response, "x-content-type-options"), "nosniff");
-    assert_eq!(header(&page_response, "referrer-policy"), "no-referrer");
-    assert_eq!(header(&page_response, "cache-control"), "no-store");
+    assert_eq!(
+        header_or_empty(&page_response, "x-content-type-options"),
+        "nosniff"
+    );
+    assert_eq!(
+        header_or_empty(&page_response, "referrer-policy"),
+        "no-referrer"
+    );
+    assert_eq!(header_or_empty(&page_response, "cache-control"), "no-store");
     let script_response = browser_get(server.address, "/-/console/console.js", &[]).await;
     assert_eq!(
         (
             script_response.status,
-            header(&script_response, "cache-control")
+            header_or_empty(&script_response, "cache-control")
         ),
         (StatusCode::OK, "no-cache")
     );
     let revalidation_response = browser_get(
         server.address,
         "/-/console/console.js",
-        &[("if-none-match", header(&script_response, "etag"))],
+        &[("if-none-match", header_or_empty(&script_response, "etag"))],
     )
     .await;
     assert_eq!(revalidation_response.status, StatusCode::NOT_MODIFIED);
@@ -160,7 +169,7 @@ async fn stored_html_is_sandboxed() {
     let get_response = send_ok(TestRequest::new("GET", "/photos/a.html", ALICE)).await;
     assert_eq!(
         (
-            header(&get_response, "content-type"),
+            header_or_empty(&get_response, "content-type"),
             get_response.text().as_str()
         ),
         ("text/html", html)
@@ -176,10 +185,13 @@ async fn stored_html_is_sandboxed() {
         &send_ok(TestRequest::new("GET", "/", ALICE)).await,
     ] {
         assert_eq!(
-            header(response, "content-security-policy"),
+            header_or_empty(response, "content-security-policy"),
             "sandbox allow-downloads"
         );
-        assert_eq!(header(response, "x-content-type-options"), "nosniff");
+        assert_eq!(
+            header_or_empty(response, "x-content-type-options"),
+            "nosniff"
+        );
     }
     // An object cannot be loaded as a script, even with a valid signature.
     let script_request =
@@ -198,7 +210,7 @@ async fn stored_html_is_sandboxed() {
 }
 
 #[tokio::test]
-async fn recent_requests_require_permission() {
+async fn audit_endpoint_lists_recent_requests_only_with_permission() {
     let server = start_console(Vec::new()).await;
     assert_eq!(
         TestRequest::new("PUT", "/photos", ALICE)
@@ -245,7 +257,7 @@ async fn recent_requests_require_permission() {
 #[derive(Default)]
 struct MockIdentityProvider {
     url: String,
-    nonce: Mutex<String>,
+    id_token_nonce: Mutex<String>,
     token_requests: Mutex<Vec<(String, HashMap<String, String>)>>,
 }
 
@@ -267,7 +279,9 @@ impl MockIdentityProvider {
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let shared_provider = shared_provider.clone();
-                let service = service_fn(move |request| respond(shared_provider.clone(), request));
+                let service = service_fn(move |request| {
+                    handle_provider_request(shared_provider.clone(), request)
+                });
                 let builder = hyper::server::conn::http1::Builder::new();
                 tokio::spawn(builder.serve_connection(TokioIo::new(stream), service));
             }
@@ -276,7 +290,7 @@ impl MockIdentityProvider {
     }
 }
 
-async fn respond(
+async fn handle_provider_request(
     provider: Arc<MockIdentityProvider>,
     request: Request<Incoming>,
 ) -> Result<Response<Full<Bytes>>, Infallible> {
@@ -291,7 +305,7 @@ async fn respond(
             authorization,
             parse_form(std::str::from_utf8(&form).unwrap()),
         ));
-        let claims = json!({ "iss": url, "nonce": *provider.nonce.lock().unwrap() });
+        let claims = json!({ "iss": url, "nonce": *provider.id_token_nonce.lock().unwrap() });
         let token_parts = [json!({ "alg": "RS256" }), claims]
             .map(|part| URL_SAFE_NO_PAD.encode(part.to_string()));
         json!({ "id_token": format!("{}.c2lnbmF0dXJl", token_parts.join(".")), "token_type": "Bearer" })
@@ -324,37 +338,41 @@ async fn sign_in_works_with_identity_provider() {
         &[],
     )
     .await;
-    let location = header(&begin_sign_in_response, "location");
+    let location = header_or_empty(&begin_sign_in_response, "location");
     assert!(
         begin_sign_in_response.status == StatusCode::SEE_OTHER
             && location.starts_with(&format!("{}/authorize?tenant=a&", provider.url)),
         "{location}"
     );
-    let params = parse_form(location.split_once('?').unwrap().1);
+    let authorization_params = parse_form(location.split_once('?').unwrap().1);
     assert_eq!(
         (
-            params["response_type"].as_str(),
-            params["client_id"].as_str()
+            authorization_params["response_type"].as_str(),
+            authorization_params["client_id"].as_str()
         ),
         ("code", "tenfour")
     );
     assert_eq!(
-        params["redirect_uri"],
+        authorization_params["redirect_uri"],
         format!("http://{address}/-/console/sign-in/done")
     );
-    let cookie = header(&begin_sign_in_response, "set-cookie");
+    let cookie = header_or_empty(&begin_sign_in_response, "set-cookie");
     assert!(
         cookie.contains("HttpOnly") && cookie.contains("SameSite=Lax"),
         "{cookie}"
     );
     let cookie = cookie.split(';').next().unwrap();
-    provider.nonce.lock().unwrap().clone_from(&params["nonce"]);
+    provider
+        .id_token_nonce
+        .lock()
+        .unwrap()
+        .clone_from(&authorization_params["nonce"]);
 
     // A callback that reports an error, or whose cookie, state or issuer does not match the sign-in
     // attempt, fails without a token request.
     let callback_path = format!(
         "/-/console/sign-in/done?code=c0de&state={}",
-        params["state"]
+        authorization_params["state"]
     );
     let (wrong_issuer_callback, cookie_header) = (
         format!("{callback_path}&iss=https%3A%2F%2Fid.example"),
@@ -373,7 +391,7 @@ async fn sign_in_works_with_identity_provider() {
         (wrong_issuer_callback.as_str(), &cookie_header[..]),
     ] {
         let error_response = browser_get(address, path, headers).await;
-        let redirect = header(&error_response, "location");
+        let redirect = header_or_empty(&error_response, "location");
         assert!(
             redirect.starts_with("/-/console/#error=") && !redirect.ends_with('y'),
             "{path}: {redirect}"
@@ -382,7 +400,7 @@ async fn sign_in_works_with_identity_provider() {
     assert!(provider.token_requests.lock().unwrap().is_empty());
 
     let callback_response = browser_get(address, &callback_path, &[("cookie", cookie)]).await;
-    let fragment = header(&callback_response, "location")
+    let fragment = header_or_empty(&callback_response, "location")
         .strip_prefix("/-/console/#")
         .unwrap_or_default();
     let fragment_params = parse_form(fragment);
@@ -393,7 +411,7 @@ async fn sign_in_works_with_identity_provider() {
     );
     assert!(
         fragment_params["id_token"].ends_with(".c2lnbmF0dXJl")
-            && header(&callback_response, "set-cookie").contains("Max-Age=0")
+            && header_or_empty(&callback_response, "set-cookie").contains("Max-Age=0")
     );
     let token_requests = provider.token_requests.lock().unwrap().clone();
     let [(authorization, form)] = &token_requests[..] else {
@@ -403,7 +421,7 @@ async fn sign_in_works_with_identity_provider() {
     assert_eq!(authorization, "Basic dGVuZm91cjpzM2NyZXQlMkYx");
     assert_eq!(
         URL_SAFE_NO_PAD.encode(digest(&SHA256, form["code_verifier"].as_bytes())),
-        params["code_challenge"]
+        authorization_params["code_challenge"]
     );
     assert_eq!(form["code"], "c0de");
     assert!(
@@ -412,12 +430,16 @@ async fn sign_in_works_with_identity_provider() {
     );
 
     let other_nonce = "other".to_owned();
-    provider.nonce.lock().unwrap().clone_from(&other_nonce);
-    let replay_response = browser_get(address, &callback_path, &[("cookie", cookie)]).await;
+    provider
+        .id_token_nonce
+        .lock()
+        .unwrap()
+        .clone_from(&other_nonce);
+    let wrong_nonce_response = browser_get(address, &callback_path, &[("cookie", cookie)]).await;
     assert!(
-        header(&replay_response, "location").contains("different%20sign-in"),
+        header_or_empty(&wrong_nonce_response, "location").contains("different%20sign-in"),
         "{}",
-        header(&replay_response, "location")
+        header_or_empty(&wrong_nonce_response, "location")
     );
     server.stop().await;
 }

@@ -37,7 +37,10 @@ const KEY_DISABLED: &str = r#"{"id":"default","state":"disabled"}"#;
 const KEY_PENDING_DELETION: &str = r#"{"id":"default","state":"pending-deletion"}"#;
 const KEY_RESTRICTED: &str = r#"{"id":"default","restricted":true}"#;
 
-async fn start_server(encryption: EncryptionSettings, proxies: TrustedProxies) -> ModelServer {
+async fn start_server_with_bucket(
+    encryption: EncryptionSettings,
+    proxies: TrustedProxies,
+) -> ModelServer {
     let model = Model::with_master_key(encryption);
     model.add_user(ALICE.0, ALICE.1, false);
     let model_server = ModelServer::with_model(
@@ -98,7 +101,7 @@ async fn encryption_matches_s3_for_boto3_and_aws_cli() {
 }
 
 /// Sets Alice's policy to allow only `actions` on the KMS key `orders`.
-async fn allow_key_actions(address: SocketAddr, actions: &[&str]) {
+async fn set_alices_kms_actions(address: SocketAddr, actions: &[&str]) {
     let resource = "arn:aws:kms:us-east-1:000000000000:key/orders";
     let statement = json!({ "Effect": "Allow", "Action": actions, "Resource": resource });
     let policy = json!({ "Version": "2012-10-17", "Statement": [statement] }).to_string();
@@ -146,14 +149,14 @@ async fn restricted_key_requires_policy_permission() {
         .await
         .unwrap();
     }
-    let status_with_kms_key = async |method, path: &str, key_id: &str| {
+    let request_status = async |method, path: &str, optional_kms_key_id: &str| {
         let request = TestRequest::new(method, path, ALICE);
-        let request = if key_id.is_empty() {
+        let request = if optional_kms_key_id.is_empty() {
             request
         } else {
             request
                 .header(SSE_HEADER, "aws:kms")
-                .header(SSE_KEY_ID_HEADER, key_id)
+                .header(SSE_KEY_ID_HEADER, optional_kms_key_id)
         };
         let is_object_put = method == "PUT" && path != "/shop";
         request
@@ -163,23 +166,23 @@ async fn restricted_key_requires_policy_permission() {
             .status
             .as_u16()
     };
-    assert_eq!(status_with_kms_key("PUT", "/shop", "").await, 200);
+    assert_eq!(request_status("PUT", "/shop", "").await, 200);
     assert_eq!(
         (
-            status_with_kms_key("PUT", "/shop/a", "orders").await,
-            status_with_kms_key("GET", "/shop/a", "").await
+            request_status("PUT", "/shop/a", "orders").await,
+            request_status("GET", "/shop/a", "").await
         ),
         (200, 200)
     );
     update_keyring(gateway.metadata(), |keyring| {
-        Ok(keyring.put_changes(&keyring.find("orders")?.with_restricted(true)))
+        Ok(keyring.changes_to_store_key(&keyring.find("orders")?.with_restricted(true)))
     })
     .await
     .unwrap();
     let put_and_get = async || {
         (
-            status_with_kms_key("PUT", "/shop/b", "orders").await,
-            status_with_kms_key("GET", "/shop/a", "").await,
+            request_status("PUT", "/shop/b", "orders").await,
+            request_status("GET", "/shop/a", "").await,
         )
     };
     assert_eq!(
@@ -188,20 +191,20 @@ async fn restricted_key_requires_policy_permission() {
         "owning the bucket must not grant access to a restricted key"
     );
     assert_eq!(
-        status_with_kms_key("HEAD", "/shop/a", "").await,
+        request_status("HEAD", "/shop/a", "").await,
         200,
         "HEAD should not need permission to use the KMS key"
     );
     assert_eq!(
         (
-            status_with_kms_key("PUT", "/shop/c", "open").await,
-            status_with_kms_key("GET", "/shop/c", "").await
+            request_status("PUT", "/shop/c", "open").await,
+            request_status("GET", "/shop/c", "").await
         ),
         (200, 200)
     );
-    allow_key_actions(address, &["kms:GenerateDataKey"]).await;
+    set_alices_kms_actions(address, &["kms:GenerateDataKey"]).await;
     assert_eq!(put_and_get().await, (200, 403));
-    allow_key_actions(address, &["kms:Decrypt"]).await;
+    set_alices_kms_actions(address, &["kms:Decrypt"]).await;
     assert_eq!(put_and_get().await, (403, 200));
     // Multipart uploads need both `kms:GenerateDataKey` and `kms:Decrypt`.
     let create_upload_request = || {
@@ -216,7 +219,7 @@ async fn restricted_key_requires_policy_permission() {
         create_upload_request().send(address).await.status,
         StatusCode::FORBIDDEN
     );
-    allow_key_actions(address, &["kms:Decrypt", "kms:GenerateDataKey"]).await;
+    set_alices_kms_actions(address, &["kms:Decrypt", "kms:GenerateDataKey"]).await;
     let create_response = create_upload_request().send(address).await.text();
     let upload_id = create_response
         .split_once("<UploadId>")
@@ -230,15 +233,12 @@ async fn restricted_key_requires_policy_permission() {
         .await;
     let complete_request =
         build_complete_request(&format!("/shop/d?uploadId={upload_id}"), &part_response);
-    assert_eq!(
-        status_with_kms_key("GET", &complete_request.path, "").await,
-        200
-    );
-    allow_key_actions(address, &["kms:GenerateDataKey"]).await;
+    assert_eq!(request_status("GET", &complete_request.path, "").await, 200);
+    set_alices_kms_actions(address, &["kms:GenerateDataKey"]).await;
     assert_eq!(
         (
-            status_with_kms_key("PUT", &part_path, "").await,
-            status_with_kms_key("GET", &complete_request.path, "").await
+            request_status("PUT", &part_path, "").await,
+            request_status("GET", &complete_request.path, "").await
         ),
         (403, 403)
     );
@@ -248,7 +248,7 @@ async fn restricted_key_requires_policy_permission() {
         "checksums reveal information about the data, so they must require kms:Decrypt"
     );
     assert_eq!(complete_request.send(address).await.code(), "AccessDenied");
-    allow_key_actions(address, &["kms:Decrypt", "kms:GenerateDataKey"]).await;
+    set_alices_kms_actions(address, &["kms:Decrypt", "kms:GenerateDataKey"]).await;
     let complete_response = complete_request.send(address).await;
     assert_eq!(
         (complete_response.status, complete_response.code().as_str()),
@@ -256,7 +256,7 @@ async fn restricted_key_requires_policy_permission() {
         "{}",
         complete_response.text()
     );
-    assert_eq!(status_with_kms_key("GET", "/shop/d", "").await, 200);
+    assert_eq!(request_status("GET", "/shop/d", "").await, 200);
     server_task.abort();
     gateway.shutdown().await;
 }
@@ -270,7 +270,7 @@ fn build_complete_request(path: &str, part_response: &TestResponse) -> TestReque
 }
 
 /// Starts an SSE-KMS upload with one part, and returns the request that completes it.
-async fn start_upload(address: SocketAddr) -> TestRequest {
+async fn prepare_one_part_upload(address: SocketAddr) -> TestRequest {
     let create_response = TestRequest::new("POST", "/photos/parts?uploads", ALICE)
         .header(SSE_HEADER, "aws:kms")
         .send(address)
@@ -299,9 +299,10 @@ fn set_default_key_document(model: &Model, document: &str) {
 }
 
 #[tokio::test]
-async fn reading_checksums_requires_the_key() {
+async fn reading_checksums_requires_usable_kms_key() {
     const ATTRIBUTES_HEADER: &str = "x-amz-object-attributes";
-    let model_server = start_server(EncryptionSettings::default(), TrustedProxies::default()).await;
+    let model_server =
+        start_server_with_bucket(EncryptionSettings::default(), TrustedProxies::default()).await;
     let put_request = TestRequest::new("PUT", "/photos/k", ALICE)
         .header(SSE_HEADER, "aws:kms")
         .body("hello");
@@ -309,7 +310,7 @@ async fn reading_checksums_requires_the_key() {
         put_request.send(model_server.address).await.status,
         StatusCode::OK
     );
-    let list_parts_path = start_upload(model_server.address).await.path;
+    let list_parts_path = prepare_one_part_upload(model_server.address).await.path;
     let status_with_header = async |method, path: &str, header: (&str, &str)| {
         let request = TestRequest::new(method, path, ALICE).header(header.0, header.1);
         request.send(model_server.address).await.status.as_u16()
@@ -362,21 +363,26 @@ async fn reading_checksums_requires_the_key() {
 }
 
 #[tokio::test]
-async fn upload_cannot_complete_while_its_key_is_unusable() {
-    let model_server = start_server(EncryptionSettings::default(), TrustedProxies::default()).await;
-    let complete_request = start_upload(model_server.address).await;
+async fn upload_cannot_complete_while_its_kms_key_is_unusable() {
+    let model_server =
+        start_server_with_bucket(EncryptionSettings::default(), TrustedProxies::default()).await;
+    let complete_request = prepare_one_part_upload(model_server.address).await;
     let try_complete = async || {
         let response = complete_request.send(model_server.address).await;
         (response.status.as_u16(), response.code())
     };
-    let assert_rejected = async |status: u16, code: &str| {
+    let assert_completion_rejected = async |status: u16, code: &str| {
         assert_eq!(try_complete().await, (status, code.to_owned()));
-        assert_eq!(model_server.model.counts(), (0, 1), "{code}");
+        assert_eq!(
+            model_server.model.object_and_upload_counts(),
+            (0, 1),
+            "{code}"
+        );
     };
     // The gateway's cached configuration still has the key enabled, but the commit is rejected
     // because the configuration has changed.
     set_default_key_document(&model_server.model, KEY_DISABLED);
-    assert_rejected(503, "ServiceUnavailable").await;
+    assert_completion_rejected(503, "ServiceUnavailable").await;
     for (key_document, status, code) in [
         (KEY_DISABLED, 400, "KMS.DisabledException"),
         (KEY_PENDING_DELETION, 400, "KMS.DisabledException"),
@@ -384,16 +390,19 @@ async fn upload_cannot_complete_while_its_key_is_unusable() {
     ] {
         set_default_key_document(&model_server.model, key_document);
         model_server.model.refresh_config().await.unwrap();
-        assert_rejected(status, code).await;
+        assert_completion_rejected(status, code).await;
     }
     set_default_key_document(&model_server.model, KEY_ENABLED);
     model_server.model.refresh_config().await.unwrap();
     set_default_key_document(&model_server.model, KEY_RESTRICTED);
-    assert_rejected(403, "AccessDenied").await;
+    assert_completion_rejected(403, "AccessDenied").await;
     set_default_key_document(&model_server.model, KEY_ENABLED);
     model_server.model.refresh_config().await.unwrap();
     assert_eq!(
-        (try_complete().await, model_server.model.counts()),
+        (
+            try_complete().await,
+            model_server.model.object_and_upload_counts()
+        ),
         ((200, String::new()), (1, 0))
     );
     set_default_key_document(&model_server.model, KEY_DISABLED);
@@ -407,7 +416,7 @@ async fn upload_cannot_complete_while_its_key_is_unusable() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unusable_key_blocks_checksums_and_completion_over_rdma() {
+async fn unusable_kms_key_hides_checksums_and_blocks_upload_completion_over_rdma() {
     let model = Model::with_master_key(EncryptionSettings::default());
     model.add_user(ALICE.0, ALICE.1, false);
     model.refresh_config().await.unwrap();
@@ -443,7 +452,7 @@ async fn unusable_key_blocks_checksums_and_completion_over_rdma() {
         etag: part.unwrap().etag,
         checksum: None,
     }];
-    for (key_document, checksum_count, code) in [
+    for (key_document, expected_checksum_count, expected_error_code) in [
         (KEY_RESTRICTED, 0, Some("AccessDenied")),
         (KEY_DISABLED, 0, Some("KMS.DisabledException")),
         (KEY_ENABLED, 1, None),
@@ -456,7 +465,7 @@ async fn unusable_key_blocks_checksums_and_completion_over_rdma() {
             .unwrap();
         assert_eq!(
             (head_output.object.size, head_output.object.checksums.len()),
-            (5, checksum_count),
+            (5, expected_checksum_count),
             "{key_document}"
         );
         let complete_response = client
@@ -470,7 +479,7 @@ async fn unusable_key_blocks_checksums_and_completion_over_rdma() {
             .await;
         assert_eq!(
             complete_response.as_ref().err().and_then(Error::code),
-            code,
+            expected_error_code,
             "{key_document}: {complete_response:?}"
         );
     }
@@ -481,7 +490,8 @@ async fn unusable_key_blocks_checksums_and_completion_over_rdma() {
 
 #[tokio::test]
 async fn customer_key_is_rejected_without_tls() {
-    let model_server = start_server(EncryptionSettings::default(), TrustedProxies::default()).await;
+    let model_server =
+        start_server_with_bucket(EncryptionSettings::default(), TrustedProxies::default()).await;
     let put_request = TestRequest::new("PUT", "/photos/k", ALICE)
         .header(&format!("{SSE_HEADER}-customer-key"), "k")
         .body("hello");
@@ -497,14 +507,14 @@ async fn customer_key_is_rejected_without_tls() {
         "{}",
         error_response.text()
     );
-    assert_eq!(model_server.model.counts(), (0, 0));
+    assert_eq!(model_server.model.object_and_upload_counts(), (0, 0));
     model_server.stop().await;
 }
 
 #[tokio::test]
 async fn customer_key_is_accepted_behind_trusted_tls_proxy() {
     let proxies = TrustedProxies::new(&["127.0.0.0/8"], true).unwrap();
-    let model_server = start_server(EncryptionSettings::default(), proxies).await;
+    let model_server = start_server_with_bucket(EncryptionSettings::default(), proxies).await;
     for (scheme, status) in [("https", StatusCode::OK), ("http", StatusCode::BAD_REQUEST)] {
         let put_request = TestRequest::new("PUT", "/photos/k", ALICE)
             .header("x-forwarded-proto", scheme)
@@ -530,7 +540,7 @@ async fn gateway_default_encryption_applies_to_new_objects() {
         encrypt_by_default: true,
         ..EncryptionSettings::default()
     };
-    let model_server = start_server(settings, TrustedProxies::default()).await;
+    let model_server = start_server_with_bucket(settings, TrustedProxies::default()).await;
     let config_response = TestRequest::new("GET", "/photos?encryption", ALICE)
         .send(model_server.address)
         .await;

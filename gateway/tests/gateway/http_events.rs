@@ -15,7 +15,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tenfour_metadata_client::api::index::Backlog;
+use tenfour_metadata_client::api::index::EventBacklog;
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
 use tenfour_outbound::events::{EventTarget, EventsConfig, Token};
 use tokio::net::TcpListener;
@@ -33,15 +33,15 @@ struct MockWebhook {
 }
 
 impl MockWebhook {
-    async fn open() -> Self {
+    async fn start_listening() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (sender, events) = mpsc::unbounded_channel();
         let is_rejecting = Arc::new(AtomicBool::new(false));
-        let server_is_rejecting = is_rejecting.clone();
+        let is_rejecting_for_task = is_rejecting.clone();
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                let (sender, is_rejecting) = (sender.clone(), server_is_rejecting.clone());
+                let (sender, is_rejecting) = (sender.clone(), is_rejecting_for_task.clone());
                 let service = service_fn(move |request: Request<Incoming>| {
                     let (sender, is_rejecting) = (sender.clone(), is_rejecting.clone());
                     async move {
@@ -125,8 +125,10 @@ async fn send_ok(request: TestRequest, address: SocketAddr) -> TestResponse {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn events_reach_their_target_in_order_despite_outage() {
     let cluster = Cluster::start(14, 1).await;
-    let (mut first_webhook, mut second_webhook) =
-        (MockWebhook::open().await, MockWebhook::open().await);
+    let (mut first_webhook, mut second_webhook) = (
+        MockWebhook::start_listening().await,
+        MockWebhook::start_listening().await,
+    );
     let mut config = cluster.gateway_config();
     let targets = vec![
         ("one".to_owned(), first_webhook.to_event_target()),
@@ -137,7 +139,7 @@ async fn events_reach_their_target_in_order_despite_outage() {
         targets,
     };
     let gateway = cluster.gateway_with(config).await;
-    let delivery = gateway.deliver_events();
+    let delivery_guard = gateway.deliver_events();
     let (address, server_task) = serve(&gateway).await;
     send_ok(TestRequest::new("PUT", "/photos", ROOT), address).await;
 
@@ -150,8 +152,8 @@ async fn events_reach_their_target_in_order_despite_outage() {
         address,
     )
     .await;
-    for hook in [&mut first_webhook, &mut second_webhook] {
-        let test_event = hook.next_event().await;
+    for webhook in [&mut first_webhook, &mut second_webhook] {
+        let test_event = webhook.next_event().await;
         assert_eq!(
             (
                 json_field(&test_event, "Event"),
@@ -223,8 +225,8 @@ async fn events_reach_their_target_in_order_despite_outage() {
         ["ObjectRemoved:Delete", "out"]
     );
 
-    let total_backlog = async || {
-        let mut combined_backlog = Backlog::default();
+    let first_webhook_backlog = async || {
+        let mut combined_backlog = EventBacklog::default();
         for group in gateway.metadata().index_groups() {
             let query = IndexQuery::Events {
                 target: String::new(),
@@ -247,10 +249,10 @@ async fn events_reach_their_target_in_order_despite_outage() {
         }
         combined_backlog
     };
-    while !total_backlog().await.error.contains("503") {
+    while !first_webhook_backlog().await.error.contains("503") {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    assert_eq!(total_backlog().await.pending, 41);
+    assert_eq!(first_webhook_backlog().await.pending, 41);
     first_webhook.is_rejecting.store(false, Ordering::Relaxed);
     let mut sizes_by_key: Vec<Vec<usize>> = vec![Vec::new(); 4];
     let mut seen_events = BTreeSet::new();
@@ -266,10 +268,10 @@ async fn events_reach_their_target_in_order_despite_outage() {
     }
     let expected: Vec<Vec<usize>> = (0..4).map(|key| (key..40).step_by(4).collect()).collect();
     assert_eq!(sizes_by_key, expected);
-    while total_backlog().await.pending > 0 {
+    while first_webhook_backlog().await.pending > 0 {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    assert_eq!(total_backlog().await.error, "");
+    assert_eq!(first_webhook_backlog().await.error, "");
 
     send_ok(
         request_with_body("PUT", "/photos?notification", notification_config_xml(&[])),
@@ -290,7 +292,7 @@ async fn events_reach_their_target_in_order_despite_outage() {
             .is_err(),
         "no event should be sent after the notification rules are removed"
     );
-    drop(delivery);
+    drop(delivery_guard);
     server_task.abort();
     gateway.shutdown().await;
 }
@@ -298,17 +300,17 @@ async fn events_reach_their_target_in_order_despite_outage() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_notification_configuration_is_rejected() {
     let cluster = Cluster::start(14, 1).await;
-    let hook = MockWebhook::open().await;
+    let webhook = MockWebhook::start_listening().await;
     let mut config = cluster.gateway_config();
     config.events = EventsConfig {
         region: "r".into(),
-        targets: vec![("one".into(), hook.to_event_target())],
+        targets: vec![("one".into(), webhook.to_event_target())],
     };
     let gateway = cluster.gateway_with(config).await;
     let (address, server_task) = serve(&gateway).await;
     send_ok(TestRequest::new("PUT", "/photos", ROOT), address).await;
-    hook.is_rejecting.store(true, Ordering::Relaxed);
-    for (notification_rules, reason) in [
+    webhook.is_rejecting.store(true, Ordering::Relaxed);
+    for (notification_rules, expected_message) in [
         (
             &[("one", "s3:ObjectMade:*", "")][..],
             "event is not supported",
@@ -340,7 +342,11 @@ async fn invalid_notification_configuration_is_rejected() {
             (response.status, response.code().as_str()),
             (StatusCode::BAD_REQUEST, "InvalidArgument")
         );
-        assert!(response.text().contains(reason), "{}", response.text());
+        assert!(
+            response.text().contains(expected_message),
+            "{}",
+            response.text()
+        );
     }
     let skip_validation_request = request_with_body(
         "PUT",
@@ -357,10 +363,12 @@ async fn invalid_notification_configuration_is_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn filters_are_url_encoded_and_records_have_both_request_ids() {
+async fn prefix_filters_match_url_encoded_keys_and_events_include_x_amz_id_2() {
     let cluster = Cluster::start(14, 1).await;
-    let (mut first_webhook, mut second_webhook) =
-        (MockWebhook::open().await, MockWebhook::open().await);
+    let (mut first_webhook, mut second_webhook) = (
+        MockWebhook::start_listening().await,
+        MockWebhook::start_listening().await,
+    );
     let mut config = cluster.gateway_config();
     let targets = vec![
         ("one".to_owned(), first_webhook.to_event_target()),
@@ -371,7 +379,7 @@ async fn filters_are_url_encoded_and_records_have_both_request_ids() {
         targets,
     };
     let gateway = cluster.gateway_with(config).await;
-    let delivery = gateway.deliver_events();
+    let delivery_guard = gateway.deliver_events();
     let (address, server_task) = serve(&gateway).await;
     let notification_request = |first_prefix, second_prefix| {
         let two_rules = notification_config_xml(&[
@@ -408,7 +416,7 @@ async fn filters_are_url_encoded_and_records_have_both_request_ids() {
         )
         .await
         .text();
-        for ((filter, key), hook) in filters_and_keys
+        for ((filter, key), webhook) in filters_and_keys
             .into_iter()
             .zip([&mut first_webhook, &mut second_webhook])
         {
@@ -425,12 +433,12 @@ async fn filters_are_url_encoded_and_records_have_both_request_ids() {
                 address,
             )
             .await;
-            let event = hook.next_event().await;
+            let event = webhook.next_event().await;
             assert_eq!(json_field(&event, "key"), key);
             assert!(!json_field(&event, "x-amz-id-2").is_empty(), "{event}");
         }
     }
-    drop(delivery);
+    drop(delivery_guard);
     server_task.abort();
     gateway.shutdown().await;
 }

@@ -131,16 +131,16 @@ async fn invalid_range_is_ignored() {
     ] {
         for method in ["GET", "HEAD"] {
             let request = TestRequest::new(method, "/photos/k?response-content-type=a%2Fb", ALICE);
-            let signed_response = request
+            let signed_range_response = request
                 .clone()
                 .header("range", range)
                 .send(server.address)
                 .await;
-            let unsigned_response = request
+            let unsigned_range_response = request
                 .unsigned_header("range", range)
                 .send(server.address)
                 .await;
-            for get_response in [signed_response, unsigned_response] {
+            for get_response in [signed_range_response, unsigned_range_response] {
                 assert_eq!(
                     get_response.status,
                     StatusCode::OK,
@@ -255,7 +255,7 @@ async fn conditions_are_evaluated_before_range() {
             );
         }
     }
-    let last_modified_header = last_modified(&server).await;
+    let last_modified_header = fetch_last_modified(&server).await;
     let request = TestRequest::new("GET", "/photos/k", ALICE)
         .header("range", "bytes=6-")
         .header("if-range", &last_modified_header);
@@ -271,7 +271,7 @@ async fn conditions_are_evaluated_before_range() {
     server.stop().await;
 }
 
-async fn last_modified(server: &ModelServer) -> String {
+async fn fetch_last_modified(server: &ModelServer) -> String {
     let head_response = TestRequest::new("HEAD", "/photos/k", ALICE)
         .send(server.address)
         .await;
@@ -293,10 +293,10 @@ async fn copy_honours_destination_conditions() {
         .send(server.address)
         .await;
     let etag = put_response.headers["etag"].to_str().unwrap().to_owned();
-    let copy_status = |destination: &str, name: &str, value: &str| {
+    let copy_status = |destination: &str, header_name: &str, value: &str| {
         let request = TestRequest::new("PUT", destination, ALICE)
             .header("x-amz-copy-source", "/photos/a")
-            .header(name, value);
+            .header(header_name, value);
         let address = server.address;
         async move { request.send(address).await.status.as_u16() }
     };
@@ -324,7 +324,7 @@ async fn copy_honours_destination_conditions() {
 }
 
 #[tokio::test]
-async fn failed_bucket_delete_keeps_remaining_uploads() {
+async fn bucket_delete_stops_aborting_uploads_once_one_completes() {
     const UPLOAD_COUNT: usize = 200;
     let server = server_with_bucket().await;
     let other_keys = (1..UPLOAD_COUNT).map(|number| format!("k{number}"));
@@ -333,12 +333,12 @@ async fn failed_bucket_delete_keeps_remaining_uploads() {
             .send(server.address)
             .await;
     }
-    assert_eq!(server.model.counts(), (0, UPLOAD_COUNT));
+    assert_eq!(server.model.object_and_upload_counts(), (0, UPLOAD_COUNT));
     let error_response = TestRequest::new("DELETE", "/photos", ALICE)
         .send(server.address)
         .await;
     assert_eq!(error_response.code(), "BucketNotEmpty");
-    let (object_count, upload_count) = server.model.counts();
+    let (object_count, upload_count) = server.model.object_and_upload_counts();
     assert!(
         object_count == 1 && upload_count > UPLOAD_COUNT / 2,
         "expected one object and most uploads to remain; {upload_count} uploads remain"
@@ -359,7 +359,7 @@ async fn failed_bucket_delete_keeps_remaining_uploads() {
         "{}",
         delete_response.text()
     );
-    assert_eq!(server.model.counts(), (0, 0));
+    assert_eq!(server.model.object_and_upload_counts(), (0, 0));
     server.stop().await;
 }
 
@@ -412,8 +412,8 @@ async fn upload_listing_terminates_for_any_key() {
         first_page.contains("<NextKeyMarker>a/</NextKeyMarker>"),
         "{first_page}"
     );
-    for marker in ["a%2F", "a%2F1"] {
-        let remaining_page = list_uploads(&format!("&key-marker={marker}")).await;
+    for key_marker in ["a%2F", "a%2F1"] {
+        let remaining_page = list_uploads(&format!("&key-marker={key_marker}")).await;
         assert_eq!(
             count_prefixes_and_uploads(&remaining_page),
             (1, 1),
@@ -452,12 +452,12 @@ async fn delete_supports_size_and_time_conditions() {
         conditional_delete("7").send(server.address).await.code(),
         "PreconditionFailed"
     );
-    assert_eq!(server.model.counts(), (1, 0));
+    assert_eq!(server.model.object_and_upload_counts(), (1, 0));
     assert_eq!(
         conditional_delete("1").send(server.address).await.status,
         StatusCode::NO_CONTENT
     );
-    assert_eq!(server.model.counts(), (0, 0));
+    assert_eq!(server.model.object_and_upload_counts(), (0, 0));
     server.stop().await;
 }
 
@@ -514,7 +514,7 @@ async fn unknown_subresource_is_rejected() {
         request_status("DELETE", "/photos/k?versionId=null&x-id=DeleteObject").await,
         204
     );
-    assert_eq!(server.model.counts(), (0, 0));
+    assert_eq!(server.model.object_and_upload_counts(), (0, 0));
     server.stop().await;
 }
 
@@ -563,9 +563,9 @@ async fn complete_upload_accepts_checksum_with_part_count_suffix() {
     let part_list = format!(
         "<CompleteMultipartUpload><Part><ETag>{etag}</ETag><PartNumber>1</PartNumber></Part></CompleteMultipartUpload>"
     );
-    let complete_upload = |data: &[u8]| {
+    let complete_upload = |checksummed_data: &[u8]| {
         let checksum = base64::engine::general_purpose::STANDARD
-            .encode(digest(&SHA256, digest(&SHA256, data).as_ref()));
+            .encode(digest(&SHA256, digest(&SHA256, checksummed_data).as_ref()));
         let request = TestRequest::new("POST", &format!("/photos/k?uploadId={upload_id}"), ALICE)
             .body(part_list.clone());
         let request = request.header("x-amz-checksum-sha256", &format!("{checksum}-1"));
@@ -674,12 +674,12 @@ async fn form_upload_is_accepted_until_its_policy_expires() {
         post_form(now - 2 * hour, now - hour).await,
         (403, "AccessDenied".to_owned())
     );
-    assert_eq!(server.model.counts(), (0, 0));
+    assert_eq!(server.model.object_and_upload_counts(), (0, 0));
     assert_eq!(
         post_form(now - 2 * hour, now + hour).await,
         (204, String::new())
     );
-    assert_eq!(server.model.counts(), (1, 0));
+    assert_eq!(server.model.object_and_upload_counts(), (1, 0));
     server.stop().await;
 }
 
@@ -758,12 +758,12 @@ async fn header_added_after_signing_is_rejected() {
             "{name}"
         );
     }
-    assert_eq!(server.model.counts(), (1, 0));
+    assert_eq!(server.model.object_and_upload_counts(), (1, 0));
     server.stop().await;
 }
 
 #[tokio::test]
-async fn non_numeric_date_is_rejected_cleanly() {
+async fn non_numeric_signature_date_gets_client_error() {
     let server = server_with_bucket().await;
     for header in ["authorization", "x-amz-date"] {
         let mut request = TestRequest::new("GET", "/photos", ALICE).build(server.address);
@@ -910,12 +910,12 @@ async fn truncated_body_stores_nothing() {
     let mut response = String::new();
     let _ = stream.read_to_string(&mut response).await;
     assert!(!response.starts_with("HTTP/1.1 200"), "{response}");
-    assert_eq!(server.model.counts(), (0, 0));
+    assert_eq!(server.model.object_and_upload_counts(), (0, 0));
     server.stop().await;
 }
 
 #[tokio::test]
-async fn single_large_chunk_is_streamed() {
+async fn large_aws_chunked_upload_succeeds_only_with_its_trailer() {
     let server = server_with_bucket().await;
     let data = vec![3; 40 << 20];
     let mut body = format!("{:x}\r\n", data.len()).into_bytes();
@@ -970,7 +970,7 @@ pub fn has_boto3() -> bool {
         .is_ok_and(|output| output.status.success())
 }
 
-pub fn output_text(output: &Output) -> String {
+pub fn stdout_and_stderr(output: &Output) -> String {
     format!(
         "{}{}",
         String::from_utf8_lossy(&output.stdout),
@@ -1004,10 +1004,10 @@ async fn all_operations_match_s3_for_boto3() {
     )
     .await;
     let output = output.expect("the boto3 script timed out").unwrap();
-    println!("{}", output_text(&output));
-    assert!(output.status.success(), "{}", output_text(&output));
+    println!("{}", stdout_and_stderr(&output));
+    assert!(output.status.success(), "{}", stdout_and_stderr(&output));
     assert_eq!(
-        server.model.counts(),
+        server.model.object_and_upload_counts(),
         (0, 0),
         "the script should have removed all objects and uploads"
     );

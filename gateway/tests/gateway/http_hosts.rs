@@ -124,12 +124,12 @@ async fn bucket_in_host_is_rejected_without_configured_domain() {
         );
     }
     assert_eq!(list_buckets(&server).await, ["photos", "report"]);
-    assert_eq!(server.model.counts(), (1, 0));
+    assert_eq!(server.model.object_and_upload_counts(), (1, 0));
     server.stop().await;
 }
 
 #[tokio::test]
-async fn uncached_bucket_is_recognized_in_host() {
+async fn bucket_in_host_is_recognized_even_if_not_yet_cached() {
     let server = server_with_buckets().await;
     // Simulate a bucket created by another gateway.
     server.model.update_config(|config| {
@@ -356,7 +356,7 @@ async fn bucket_is_taken_from_subdomain() {
 }
 
 #[tokio::test]
-async fn bucket_that_shadows_gateway_host_is_rejected_or_can_be_deleted() {
+async fn bucket_named_like_gateway_host_can_be_deleted_but_not_created_through_that_host() {
     let server = server_with_buckets().await;
     let gateway_host = "gw1.store.lan";
     for (host, path) in [

@@ -15,17 +15,21 @@ async fn user_quotas_are_enforced_and_retention_changes_require_bypass() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     let (address, server_task) = serve(&gateway).await;
-    let to_user = |(key, name): (&str, &str)| User {
-        access_key: key.to_owned(),
+    let to_user = |(access_key, name): (&str, &str)| User {
+        access_key: access_key.to_owned(),
         secret_key: "owner-secret".to_owned(),
         display_name: name.to_owned(),
         enabled: true,
         root: false,
     };
-    let to_quota_document =
-        |(key, text): (&str, &str)| (Quota::user_document(key), Some(text.to_owned()));
+    let to_quota_document = |(access_key, quota_text): (&str, &str)| {
+        (
+            Quota::user_document_name(access_key),
+            Some(quota_text.to_owned()),
+        )
+    };
     let change = IdentityChange {
-        revision: gateway
+        expected_revision: gateway
             .metadata()
             .refresh_config()
             .await
@@ -52,7 +56,7 @@ async fn user_quotas_are_enforced_and_retention_changes_require_bypass() {
         .next()
         .unwrap()
         .id;
-    let usage_counted_future = async {
+    let wait_for_usage_count = async {
         while gateway
             .metadata()
             .usage(&[bucket_id])
@@ -63,7 +67,7 @@ async fn user_quotas_are_enforced_and_retention_changes_require_bypass() {
             tokio::time::sleep(std::time::Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(std::time::Duration::from_secs(60), usage_counted_future)
+    tokio::time::timeout(std::time::Duration::from_secs(60), wait_for_usage_count)
         .await
         .unwrap();
     scripts::run(

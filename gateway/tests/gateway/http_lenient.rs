@@ -34,7 +34,7 @@ async fn send_ok(server: &ModelServer, request: TestRequest) -> TestResponse {
 }
 
 #[tokio::test]
-async fn any_expires_value_is_stored() {
+async fn any_expires_header_value_is_stored() {
     let server = server_with_bucket().await;
     for expires in NONSTANDARD_DATES
         .into_iter()
@@ -77,7 +77,7 @@ async fn any_expires_value_is_stored() {
 }
 
 #[tokio::test]
-async fn conditions_accept_all_date_formats() {
+async fn conditional_headers_accept_all_date_formats() {
     let server = server_with_bucket().await;
     send_ok(
         &server,
@@ -214,7 +214,7 @@ async fn copy_with_normalized_date_header_respects_concurrency_limit() {
         send_ok(&server, TestRequest::new("HEAD", "/photos/k", ALICE)).await;
     }
     assert_eq!(
-        model.counts(),
+        model.object_and_upload_counts(),
         (5, 0),
         "the copy with a nonstandard date header bypassed the limit on concurrent copies"
     );
@@ -259,12 +259,12 @@ async fn date_normalization_does_not_bypass_signature() {
         error_code(put_request(ALICE).payload_hash(&wrong_payload_hash)).await,
         "XAmzContentSHA256Mismatch"
     );
-    assert_eq!(server.model.counts(), (0, 0));
+    assert_eq!(server.model.object_and_upload_counts(), (0, 0));
     server.stop().await;
 }
 
 #[tokio::test]
-async fn keys_to_delete_may_use_character_references() {
+async fn delete_objects_accepts_xml_character_references_in_keys() {
     let server = server_with_bucket().await;
     let delete_xml = "<Delete><Object><Key>a&#128512;&amp;.png</Key></Object><Object><Key>b</Key></Object></Delete>";
     let delete_request = |signed_body: &str| {
@@ -286,18 +286,18 @@ async fn keys_to_delete_may_use_character_references() {
         (error_response.status, error_response.code()),
         (StatusCode::BAD_REQUEST, "XAmzContentSHA256Mismatch".into())
     );
-    assert_eq!(server.model.counts(), (2, 0));
+    assert_eq!(server.model.object_and_upload_counts(), (2, 0));
     let response_text = send_ok(&server, delete_request(delete_xml)).await.text();
     assert!(
         response_text.contains("<Key>a😀&amp;.png</Key>") && !response_text.contains("<Error>"),
         "{response_text}"
     );
-    assert_eq!(server.model.counts(), (0, 0));
+    assert_eq!(server.model.object_and_upload_counts(), (0, 0));
     server.stop().await;
 }
 
 #[tokio::test]
-async fn self_copy_is_allowed_with_storage_class() {
+async fn copy_onto_itself_is_allowed_if_storage_class_is_given() {
     let server = server_with_bucket().await;
     send_ok(
         &server,
@@ -329,7 +329,7 @@ async fn self_copy_is_allowed_with_storage_class() {
 }
 
 #[tokio::test]
-async fn multipart_upload_accepts_multipart_content_type() {
+async fn create_multipart_upload_accepts_mime_multipart_types_except_form_data() {
     let server = server_with_bucket().await;
     let create_upload = |content_type: &str| {
         TestRequest::new("POST", "/photos/k?uploads", ALICE).header("content-type", content_type)
@@ -349,6 +349,6 @@ async fn multipart_upload_accepts_multipart_content_type() {
             "{content_type}"
         );
     }
-    assert_eq!(server.model.counts(), (0, 1));
+    assert_eq!(server.model.object_and_upload_counts(), (0, 1));
     server.stop().await;
 }

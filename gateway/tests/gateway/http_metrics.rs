@@ -23,7 +23,7 @@ async fn start_server(config: HttpConfig) -> ModelServer {
     ModelServer::with_model(model, config).await
 }
 
-async fn send_for_status(request: TestRequest, address: SocketAddr) -> u16 {
+async fn send_and_get_status(request: TestRequest, address: SocketAddr) -> u16 {
     request.send(address).await.status.as_u16()
 }
 
@@ -36,11 +36,11 @@ fn put_request(path: &str, body: &str) -> TestRequest {
 
 /// Returns the number of requests with this operation and status class.
 fn request_count(metrics: &RequestMetrics, operation: &str, status_class: &str) -> u64 {
-    let matching_latencies = metrics
+    let matching_histograms = metrics
         .requests
         .iter()
         .filter(|latency| (&*latency.operation, &*latency.status) == (operation, status_class));
-    matching_latencies
+    matching_histograms
         .map(|latency| latency.times.count())
         .sum()
 }
@@ -56,31 +56,31 @@ async fn each_request_is_counted_once_by_operation_and_status() {
     .await;
     let address = model_server.address;
     assert_eq!(
-        send_for_status(put_request("/photos", ""), address).await,
+        send_and_get_status(put_request("/photos", ""), address).await,
         200
     );
     assert_eq!(
-        send_for_status(put_request("/photos/a%20b", "hello"), address).await,
+        send_and_get_status(put_request("/photos/a%20b", "hello"), address).await,
         200
     );
     assert_eq!(
-        send_for_status(TestRequest::new("GET", "/photos/a%20b", ALICE), address).await,
+        send_and_get_status(TestRequest::new("GET", "/photos/a%20b", ALICE), address).await,
         200
     );
     assert_eq!(
-        send_for_status(TestRequest::new("GET", "/photos/a%20b", BOB), address).await,
+        send_and_get_status(TestRequest::new("GET", "/photos/a%20b", BOB), address).await,
         403
     );
     assert_eq!(
-        send_for_status(TestRequest::new("GET", "/photos/none", ALICE), address).await,
+        send_and_get_status(TestRequest::new("GET", "/photos/none", ALICE), address).await,
         404
     );
     assert_eq!(
-        send_for_status(TestRequest::new("HEAD", "/photos/none", ALICE), address).await,
+        send_and_get_status(TestRequest::new("HEAD", "/photos/none", ALICE), address).await,
         404
     );
     assert_eq!(
-        send_for_status(
+        send_and_get_status(
             TestRequest::new("GET", "/photos?list-type=2", ALICE),
             address
         )
@@ -88,15 +88,15 @@ async fn each_request_is_counted_once_by_operation_and_status() {
         200
     );
     assert_eq!(
-        send_for_status(TestRequest::new("GET", "/nobodys/key", ALICE), address).await,
+        send_and_get_status(TestRequest::new("GET", "/nobodys/key", ALICE), address).await,
         404
     );
     assert_eq!(
-        send_for_status(TestRequest::new("GET", "/", ALICE), address).await,
+        send_and_get_status(TestRequest::new("GET", "/", ALICE), address).await,
         200
     );
     assert_eq!(
-        send_for_status(TestRequest::new("GET", "/-/health", ALICE), address).await,
+        send_and_get_status(TestRequest::new("GET", "/-/health", ALICE), address).await,
         200
     );
     model_server.stop().await;
@@ -169,12 +169,12 @@ async fn start_mock_collector() -> (String, mpsc::UnboundedReceiver<String>) {
     );
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
-            let mut text = String::new();
+            let mut request_text = String::new();
             loop {
                 let mut chunk = [0; 4096];
                 let read_bytes = stream.read(&mut chunk).await.unwrap();
-                text.push_str(&String::from_utf8_lossy(&chunk[..read_bytes]));
-                let Some((head, body)) = text.split_once("\r\n\r\n") else {
+                request_text.push_str(&String::from_utf8_lossy(&chunk[..read_bytes]));
+                let Some((head, body)) = request_text.split_once("\r\n\r\n") else {
                     continue;
                 };
                 let head = head.to_ascii_lowercase();
@@ -193,7 +193,7 @@ async fn start_mock_collector() -> (String, mpsc::UnboundedReceiver<String>) {
                 .write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\nconnection: close\r\n\r\n{}")
                 .await
                 .unwrap();
-            let _ = sender.send(text);
+            let _ = sender.send(request_text);
         }
     });
     (url, export_requests)
@@ -215,13 +215,13 @@ async fn only_requests_with_sampled_traceparent_are_traced() {
     .await;
     let trace_id = "4bf92f3577b34da6a3ce929d0e0e4736";
     assert_eq!(
-        send_for_status(put_request("/untraced", ""), model_server.address).await,
+        send_and_get_status(put_request("/untraced", ""), model_server.address).await,
         200
     );
     let traced_request = put_request("/photos", "")
         .unsigned_header("traceparent", &format!("00-{trace_id}-00f067aa0ba902b7-01"));
     assert_eq!(
-        send_for_status(traced_request, model_server.address).await,
+        send_and_get_status(traced_request, model_server.address).await,
         200
     );
     let export_request = timeout(TIMEOUT, export_requests.recv())

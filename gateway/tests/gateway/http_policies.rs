@@ -183,7 +183,7 @@ async fn rdma_and_http_need_same_permissions() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn deny_policy_on_target_bucket_stops_log_delivery() {
+async fn deny_policy_on_target_bucket_stops_access_log_delivery() {
     let put_request = |path: &str, body: &str| {
         TestRequest::new("PUT", path, ALICE)
             .header("content-length", &body.len().to_string())
@@ -218,7 +218,11 @@ async fn deny_policy_on_target_bucket_stops_log_delivery() {
         .await;
         // A gateway delivers its pending bucket access logs when it stops.
         server.stop().await;
-        assert_eq!(model.counts().0, expected_log_objects, "{condition}");
+        assert_eq!(
+            model.object_and_upload_counts().0,
+            expected_log_objects,
+            "{condition}"
+        );
     }
 }
 
@@ -226,7 +230,7 @@ async fn deny_policy_on_target_bucket_stops_log_delivery() {
 async fn stored_policy_statements_that_can_never_match_are_reported() {
     let model = native_front::model_with_bucket().await;
     let alice_principal = json!({"AWS": "arn:aws:iam::000000000000:user/ALICE"});
-    for (principal, condition, expected) in [
+    for (principal, condition, expected_problem_text) in [
         (alice_principal.clone(), json!({}), None),
         (
             json!({"AWS": "arn:aws:iam::000000000000:user/alice"}),
@@ -243,12 +247,16 @@ async fn stored_policy_statements_that_can_never_match_are_reported() {
         let findings = policy_check::findings(&model.config());
         assert_eq!(
             findings.len(),
-            usize::from(expected.is_some()),
+            usize::from(expected_problem_text.is_some()),
             "{findings:?}"
         );
-        for ((policy, finding), expected) in findings.iter().zip(expected) {
+        for ((policy_name, finding), expected_problem_text) in
+            findings.iter().zip(expected_problem_text)
+        {
             assert!(
-                policy.ends_with("photos") && finding.is_deny && finding.problem.contains(expected),
+                policy_name.ends_with("photos")
+                    && finding.is_deny
+                    && finding.problem.contains(expected_problem_text),
                 "{findings:?}"
             );
         }
@@ -256,7 +264,7 @@ async fn stored_policy_statements_that_can_never_match_are_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn user_cannot_be_renamed_while_deny_policy_names_it_only_by_arn() {
+async fn rename_is_rejected_if_a_deny_policy_names_the_user_by_arn_without_its_id() {
     let model = native_front::model_with_bucket().await;
     model.add_user("ROOT", "root-secret-key", true);
     set_deny_policy(

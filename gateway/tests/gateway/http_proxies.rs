@@ -31,7 +31,7 @@ async fn get_via_proxies(
     });
     let audit_log = AuditLog::open(AuditConfig {
         target,
-        on_failure: OnFailure::Drop,
+        on_failure: OnFailure::DropLines,
     })
     .unwrap();
     let model = Model::default();

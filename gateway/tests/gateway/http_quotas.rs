@@ -48,7 +48,7 @@ async fn bucket_quota_limits_uploads_copies_and_versions() {
         );
         let config = gateway.metadata().refresh_config().await.unwrap();
         let bucket_id: BucketId = config.buckets[&BucketName::new(name).unwrap()].id;
-        let wait_for_usage = async || {
+        let wait_for_usage_count = async || {
             while gateway
                 .metadata()
                 .usage(&[bucket_id])
@@ -59,13 +59,13 @@ async fn bucket_quota_limits_uploads_copies_and_versions() {
                 sleep(Duration::from_millis(20)).await;
             }
         };
-        timeout(Duration::from_secs(60), wait_for_usage())
+        timeout(Duration::from_secs(60), wait_for_usage_count())
             .await
             .unwrap();
         // Storing the quota document is enough: a gateway divides the quota among the metadata
         // groups when it first enforces it.
         let change = BucketChange::Document {
-            name: Quota::BUCKET_DOCUMENT.to_owned(),
+            name: Quota::BUCKET_DOCUMENT_NAME.to_owned(),
             text: Some(quota.to_string()),
         };
         cluster

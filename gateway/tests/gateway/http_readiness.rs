@@ -31,9 +31,9 @@ async fn probe(address: SocketAddr, path: &str) -> (StatusCode, String) {
     (response.status, response.text())
 }
 
-/// Polls the readiness probe until it fails with a message that contains `reason` or, if `reason`
+/// Polls the readiness probe until it fails with a message that contains `not_ready_reason` or, if `not_ready_reason`
 /// is `None`, until it succeeds. The health probe must succeed throughout.
-async fn wait_for_readiness(address: SocketAddr, reason: Option<&str>) {
+async fn wait_for_readiness(address: SocketAddr, not_ready_reason: Option<&str>) {
     let started_at = Instant::now();
     loop {
         assert_eq!(
@@ -41,14 +41,16 @@ async fn wait_for_readiness(address: SocketAddr, reason: Option<&str>) {
             (StatusCode::OK, "ok\n".to_owned())
         );
         let (status, text) = probe(address, READY_PATH).await;
-        match reason {
+        match not_ready_reason {
             None if status == StatusCode::OK => return,
-            Some(reason) if status == StatusCode::SERVICE_UNAVAILABLE && text.contains(reason) => {
+            Some(not_ready_reason)
+                if status == StatusCode::SERVICE_UNAVAILABLE && text.contains(not_ready_reason) =>
+            {
                 return;
             }
             _ => assert!(
                 started_at.elapsed() < TIMEOUT,
-                "got {status} {text}, expected {reason:?}"
+                "got {status} {text}, expected {not_ready_reason:?}"
             ),
         }
         sleep(Duration::from_millis(50)).await;

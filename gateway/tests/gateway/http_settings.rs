@@ -54,7 +54,7 @@ async fn retention_expires_according_to_cluster_time_and_object_lock_matches_s3(
         "/locked/k?versionId={}",
         put_response.headers["x-amz-version-id"].to_str().unwrap()
     );
-    let delete_version = async || {
+    let try_delete_version = async || {
         TestRequest::new("DELETE", &version_path, ROOT)
             .send(address)
             .await
@@ -65,7 +65,7 @@ async fn retention_expires_according_to_cluster_time_and_object_lock_matches_s3(
                 .run_command(ClusterCommand::SetTime { now_ms })
                 .await;
         }
-        let error_response = delete_version().await;
+        let error_response = try_delete_version().await;
         assert_eq!(
             (error_response.status, error_response.code().as_str()),
             (StatusCode::FORBIDDEN, "AccessDenied")
@@ -77,7 +77,7 @@ async fn retention_expires_according_to_cluster_time_and_object_lock_matches_s3(
             now_ms: retain_until_ms,
         })
         .await;
-    let delete_response = delete_version().await;
+    let delete_response = try_delete_version().await;
     assert_eq!(
         delete_response.status,
         StatusCode::NO_CONTENT,

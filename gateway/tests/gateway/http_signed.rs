@@ -126,7 +126,7 @@ async fn wrong_region_error_names_the_right_region() {
 }
 
 #[tokio::test]
-async fn recreating_bucket_succeeds_only_in_us_east_1() {
+async fn creating_own_existing_bucket_succeeds_only_in_us_east_1() {
     let server = server_with_bucket(HttpConfig::default()).await;
     let recreate_bucket = async |user| {
         TestRequest::new("PUT", "/photos", user)
@@ -205,7 +205,7 @@ fn sigv2_form_request(
 }
 
 #[tokio::test]
-async fn forms_accept_sigv2() {
+async fn post_forms_accept_sigv2_unless_disabled() {
     let server = server_with_bucket(HttpConfig::default()).await;
     let future_time = OffsetDateTime::now_utc() + Duration::HOUR;
     let error_code = async |user, expiration| {
@@ -226,9 +226,9 @@ async fn forms_accept_sigv2() {
         error_code(ALICE, future_time - Duration::HOUR * 2).await,
         "AccessDenied"
     );
-    assert_eq!(server.model.counts(), (0, 0));
+    assert_eq!(server.model.object_and_upload_counts(), (0, 0));
     assert_eq!(error_code(ALICE, future_time).await, "");
-    assert_eq!(server.model.counts(), (1, 0));
+    assert_eq!(server.model.object_and_upload_counts(), (1, 0));
     server.stop().await;
     let server = server_with_bucket(HttpConfig {
         sigv2: SigV2::Off,
@@ -241,7 +241,7 @@ async fn forms_accept_sigv2() {
             .code(),
         "AccessDenied"
     );
-    assert_eq!(server.model.counts(), (0, 0));
+    assert_eq!(server.model.object_and_upload_counts(), (0, 0));
     server.stop().await;
 }
 
@@ -279,7 +279,7 @@ async fn form_violating_its_policy_is_denied() {
             .contains("<Message>Invalid according to Policy: Policy expired.</Message>"),
         "{expired_error_text}"
     );
-    assert_eq!(server.model.counts(), (0, 0));
+    assert_eq!(server.model.object_and_upload_counts(), (0, 0));
     server.stop().await;
 }
 
@@ -289,20 +289,29 @@ async fn form_response_has_object_location() {
     let future_time = OffsetDateTime::now_utc() + Duration::HOUR;
     let location = "http://s3.example.com:81/photos/a%20b/%C3%A4";
     let etag = "\"5d41402abc4b2a76b9719d911017c592\"";
-    for (status, expected) in [("200", 200), ("201", 201), ("", 204)] {
-        let field = [("success_action_status", status)];
-        let extra_fields = if status.is_empty() { &[][..] } else { &field };
+    for (success_action_status, expected_status) in [("200", 200), ("201", 201), ("", 204)] {
+        let field = [("success_action_status", success_action_status)];
+        let extra_fields = if success_action_status.is_empty() {
+            &[][..]
+        } else {
+            &field
+        };
         let response = send(
             server.address,
             sigv2_form_request(ALICE, future_time, extra_fields),
         )
         .await;
-        assert_eq!(response.status.as_u16(), expected, "{}", response.text());
+        assert_eq!(
+            response.status.as_u16(),
+            expected_status,
+            "{}",
+            response.text()
+        );
         assert_eq!(
             (&response.headers["location"], &response.headers["etag"]),
             (&location.parse().unwrap(), &etag.parse().unwrap())
         );
-        if expected == 201 {
+        if expected_status == 201 {
             let text = response.text();
             for xml_fragment in [
                 &format!("<Location>{location}</Location>"),
@@ -382,13 +391,13 @@ async fn benchmark_client_supports_tls() {
         .await
         .unwrap();
     assert_eq!(trusting_client.get_bytes("k", None).await.unwrap(), "hello");
-    let untrusting_client = client_for(
+    let wrong_ca_client = client_for(
         "127.0.0.1",
         &write_certificate(other_dir.path()).certificate,
     )
     .unwrap();
     assert!(
-        untrusting_client
+        wrong_ca_client
             .create_bucket()
             .await
             .unwrap_err()

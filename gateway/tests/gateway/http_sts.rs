@@ -43,14 +43,14 @@ fn upsert_alice_with_secret_command(secret_key: &str, is_enabled: bool) -> Clust
 }
 
 /// Replaces the secret from which session credentials are derived.
-async fn rotate_session_secret(cluster: &Cluster, config: &Config, secret_byte: u8) {
+async fn set_cluster_session_secret(cluster: &Cluster, config: &Config, secret_byte: u8) {
     let document = (
         KEY_DOCUMENT.to_owned(),
         Some(new_key_document([secret_byte; 32])),
     );
     let revision = config.identities.revision;
     let change = IdentityChange {
-        revision,
+        expected_revision: revision,
         documents: vec![document],
         ..IdentityChange::default()
     };
@@ -61,14 +61,18 @@ async fn rotate_session_secret(cluster: &Cluster, config: &Config, secret_byte: 
 
 /// Issues temporary credentials for Alice, and returns the access key, secret key and session
 /// token.
-fn issue_credentials(config: &Config, name: &str, lifetime: Duration) -> (String, String, String) {
+fn issue_credentials(
+    config: &Config,
+    access_key_suffix: &str,
+    lifetime: Duration,
+) -> (String, String, String) {
     let keyring = sessions::session_keyring(config).unwrap();
     let now_s = now_ms() / 1000;
     let session = Session {
-        access_key: format!("ASIA{name}"),
+        access_key: format!("ASIA{access_key_suffix}"),
         subject: SessionSubject::User {
             access_key: ALICE.0.to_owned(),
-            secret_digest: keyring.digest(ALICE.1),
+            secret_digest: keyring.digest_user_secret(ALICE.1),
         },
         policies: Vec::new(),
         context: Vec::new(),
@@ -82,7 +86,7 @@ fn issue_credentials(config: &Config, name: &str, lifetime: Duration) -> (String
     (session.access_key, secret_key, token)
 }
 
-fn session_config(
+fn client_config_for_session(
     rdma_server: &RdmaTestServer,
     provider: Provider,
     credentials: &(String, String, String),
@@ -126,11 +130,11 @@ async fn temporary_credentials_work_over_rdma_until_expired_or_revoked() {
     rdma_front::scale_timeouts();
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
-    let rdma_server = RdmaTestServer::for_gateway(gateway.clone()).await;
+    let rdma_server = RdmaTestServer::start_with_gateway(gateway.clone()).await;
     let (address, server_task) = serve(&gateway).await;
     cluster.run_command(upsert_alice_command(true)).await;
     let refresh_config = async || -> Arc<Config> { gateway.refresh_config().await.unwrap() };
-    rotate_session_secret(&cluster, &*refresh_config().await, 1).await;
+    set_cluster_session_secret(&cluster, &*refresh_config().await, 1).await;
     let config = refresh_config().await;
     let create_response = TestRequest::new("PUT", "/data", ALICE).send(address).await;
     assert_eq!(
@@ -143,7 +147,12 @@ async fn temporary_credentials_work_over_rdma_until_expired_or_revoked() {
     let one_hour = Duration::from_secs(3600);
     for provider in [Provider::Shm, Provider::Tcp] {
         let connect = async |credentials: &_| {
-            Client::connect(session_config(&rdma_server, provider, credentials)).await
+            Client::connect(client_config_for_session(
+                &rdma_server,
+                provider,
+                credentials,
+            ))
+            .await
         };
         let short_lived_credentials =
             issue_credentials(&config, "SHORT", SHORT_CREDENTIALS_LIFETIME);
@@ -152,7 +161,7 @@ async fn temporary_credentials_work_over_rdma_until_expired_or_revoked() {
         let (elapsed, code) = wait_for_rejection(&client).await;
         assert_eq!(code, "ExpiredToken");
         assert!(
-            elapsed < SHORT_CREDENTIALS_LIFETIME + rdma_front::scaled(REVOCATION_TIMEOUT),
+            elapsed < SHORT_CREDENTIALS_LIFETIME + rdma_front::scaled_for_vm(REVOCATION_TIMEOUT),
             "{elapsed:?}"
         );
         let expired_request = TestRequest::new(
@@ -164,16 +173,16 @@ async fn temporary_credentials_work_over_rdma_until_expired_or_revoked() {
         assert_eq!(expired_request.send(address).await.code(), "ExpiredToken");
 
         let valid_credentials = issue_credentials(&config, "GOOD", one_hour);
-        let other_token = issue_credentials(&config, "OTHER", one_hour).2;
+        let other_sessions_token = issue_credentials(&config, "OTHER", one_hour).2;
         for token in [
-            Some(other_token),
+            Some(other_sessions_token),
             Some("nonsense".to_owned()),
             Some(String::new()),
             None,
         ] {
             let config = ClientConfig {
                 session_token: token.clone(),
-                ..session_config(&rdma_server, provider, &valid_credentials)
+                ..client_config_for_session(&rdma_server, provider, &valid_credentials)
             };
             let connect_error = Client::connect(config).await.err();
             assert!(
@@ -188,7 +197,7 @@ async fn temporary_credentials_work_over_rdma_until_expired_or_revoked() {
         let (elapsed, code) = wait_for_rejection(&client).await;
         assert_eq!(code, "AccessDenied");
         assert!(
-            elapsed < rdma_front::scaled(REVOCATION_TIMEOUT),
+            elapsed < rdma_front::scaled_for_vm(REVOCATION_TIMEOUT),
             "{elapsed:?}"
         );
         cluster.run_command(upsert_alice_command(true)).await;
@@ -200,7 +209,7 @@ async fn temporary_credentials_work_over_rdma_until_expired_or_revoked() {
             .await;
         let (elapsed, code) = wait_for_rejection(&client).await;
         assert!(
-            code == "AccessDenied" && elapsed < rdma_front::scaled(REVOCATION_TIMEOUT),
+            code == "AccessDenied" && elapsed < rdma_front::scaled_for_vm(REVOCATION_TIMEOUT),
             "{code} {elapsed:?}"
         );
         assert!(
@@ -210,7 +219,7 @@ async fn temporary_credentials_work_over_rdma_until_expired_or_revoked() {
         cluster.run_command(upsert_alice_command(true)).await;
     }
 
-    let client = Client::connect(session_config(
+    let client = Client::connect(client_config_for_session(
         &rdma_server,
         Provider::Tcp,
         &issue_credentials(&config, "LAST", one_hour),
@@ -218,10 +227,10 @@ async fn temporary_credentials_work_over_rdma_until_expired_or_revoked() {
     .await
     .unwrap();
     put_and_head(&client).await.unwrap();
-    rotate_session_secret(&cluster, &*refresh_config().await, 2).await;
+    set_cluster_session_secret(&cluster, &*refresh_config().await, 2).await;
     let (elapsed, code) = wait_for_rejection(&client).await;
     assert!(
-        code == "AccessDenied" && elapsed < rdma_front::scaled(REVOCATION_TIMEOUT),
+        code == "AccessDenied" && elapsed < rdma_front::scaled_for_vm(REVOCATION_TIMEOUT),
         "{code} {elapsed:?}"
     );
     drop(client);

@@ -17,9 +17,9 @@ async fn server_with_bucket() -> ModelServer {
 
 /// Starts a server with a bucket-wide lifecycle rule. The rule's id contains characters that are
 /// invalid in HTTP headers.
-async fn server_with_lifecycle_rule(action: &str) -> ModelServer {
+async fn server_with_lifecycle_rule(action_xml: &str) -> ModelServer {
     let server = server_with_bucket().await;
-    let rule = format!("<ID>a \"b\"\nä</ID><Filter/><Status>Enabled</Status>{action}");
+    let rule = format!("<ID>a \"b\"\nä</ID><Filter/><Status>Enabled</Status>{action_xml}");
     let rules = format!("<LifecycleConfiguration><Rule>{rule}</Rule></LifecycleConfiguration>");
     let response = TestRequest::new("PUT", "/photos?lifecycle", ALICE)
         .body(rules)
@@ -165,7 +165,7 @@ async fn non_ascii_metadata_is_returned_as_rfc2047_encoded_words() {
 }
 
 #[tokio::test]
-async fn metadata_is_limited_only_by_size() {
+async fn user_metadata_is_limited_by_size_not_entry_count() {
     let server = server_with_bucket().await;
     let put_with_metadata = |entry_count: usize, value: &str| {
         let request = TestRequest::new("PUT", "/photos/k", ALICE).body("x");

@@ -24,7 +24,7 @@ struct HttpGateway {
 }
 
 impl HttpGateway {
-    async fn open(cluster: &Cluster) -> Self {
+    async fn start_on_cluster(cluster: &Cluster) -> Self {
         let gateway = cluster.gateway().await;
         let config = HttpConfig {
             listen: "127.0.0.1:0".parse().unwrap(),
@@ -66,7 +66,7 @@ fn has_boto3() -> bool {
         .is_ok_and(|output| output.status.success())
 }
 
-fn output_text(output: &Output) -> String {
+fn stdout_and_stderr(output: &Output) -> String {
     format!(
         "{}{}",
         String::from_utf8_lossy(&output.stdout),
@@ -81,7 +81,7 @@ async fn versioning_matches_s3_for_boto3() {
         return;
     }
     let cluster = Cluster::start(14, 1).await;
-    let http_gateway = HttpGateway::open(&cluster).await;
+    let http_gateway = HttpGateway::start_on_cluster(&cluster).await;
     let mut command = tokio::process::Command::new("python3");
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/s3_versions.py"));
     command.args([&format!("http://{}", http_gateway.address), ROOT.0, ROOT.1]);
@@ -94,19 +94,19 @@ async fn versioning_matches_s3_for_boto3() {
     )
     .await;
     let output = output.expect("the boto3 script timed out").unwrap();
-    println!("{}", output_text(&output));
-    assert!(output.status.success(), "{}", output_text(&output));
+    println!("{}", stdout_and_stderr(&output));
+    assert!(output.status.success(), "{}", stdout_and_stderr(&output));
     http_gateway.stop().await;
 }
 
 /// Gateways cache bucket settings, and learn of a change from the next metadata response. Each
 /// check uses a new bucket, so that the second gateway's cache is stale for it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn gateway_with_stale_settings_serves_versions() {
+async fn gateway_that_cached_bucket_as_unversioned_handles_versions_correctly() {
     let cluster = Cluster::start(14, 1).await;
     let (first_gateway, second_gateway) = (
-        HttpGateway::open(&cluster).await,
-        HttpGateway::open(&cluster).await,
+        HttpGateway::start_on_cluster(&cluster).await,
+        HttpGateway::start_on_cluster(&cluster).await,
     );
     let versioning_xml =
         "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";

@@ -52,9 +52,9 @@ fn percent_decode(text: &str) -> String {
 }
 
 /// Extracts the object keys from a response as an XML 1.0 parser would, or returns that parser's
-/// error. With `allows_any_reference`, character references may also name characters that XML 1.0
+/// error. With `allows_illegal_char_references`, character references may also name characters that XML 1.0
 /// forbids.
-fn parse_keys(xml: &str, allows_any_reference: bool) -> Result<Vec<String>, String> {
+fn parse_keys(xml: &str, allows_illegal_char_references: bool) -> Result<Vec<String>, String> {
     let check_character = |character: char| match character {
         '\t' | '\n' | '\r' | ' '..='\u{fffd}' | '\u{10000}'.. => Ok(character),
         other => Err(format!("the character {other:?} is not allowed in XML 1.0")),
@@ -75,7 +75,7 @@ fn parse_keys(xml: &str, allows_any_reference: bool) -> Result<Vec<String>, Stri
                 Some(digits) => {
                     let character =
                         char::from_u32(u32::from_str_radix(digits, 16).unwrap()).unwrap();
-                    text.push(if allows_any_reference {
+                    text.push(if allows_illegal_char_references {
                         character
                     } else {
                         check_character(character)?
@@ -145,7 +145,7 @@ async fn put_list_and_delete(server: &ModelServer, key: &str) -> Result<(), Stri
             "unexpected response to the deletion: {delete_response}"
         ));
     }
-    match server.model.counts() {
+    match server.model.object_and_upload_counts() {
         (0, 0) => Ok(()),
         remaining_counts => Err(format!(
             "objects and uploads remain after the deletion: {remaining_counts:?}"
@@ -195,18 +195,22 @@ fn any_stored_key_can_be_listed_and_deleted() {
 #[tokio::test]
 async fn all_xml_encodings_of_a_key_are_equivalent() {
     let server = server_with_bucket().await;
-    for (xml_key, key) in [
+    for (xml_key, decoded_key) in [
         ("a&amp;b", "a&b"),
         ("a&#60;b", "a<b"),
         ("<![CDATA[a&b]]>", "a&b"),
         ("a<![CDATA[&]]>b", "a&b"),
         ("<![CDATA[plain]]>", "plain"),
     ] {
-        for key in ["a&b", "a<b", "ab", "plain"] {
+        for decoded_key in ["a&b", "a<b", "ab", "plain"] {
             send_ok(
                 &server,
-                TestRequest::new("PUT", &format!("/photos/{}", percent_encode(key)), ALICE)
-                    .body("x"),
+                TestRequest::new(
+                    "PUT",
+                    &format!("/photos/{}", percent_encode(decoded_key)),
+                    ALICE,
+                )
+                .body("x"),
             )
             .await;
         }
@@ -220,7 +224,7 @@ async fn all_xml_encodings_of_a_key_are_equivalent() {
             .await
             .text();
         let mut expected = vec!["a&b", "a<b", "ab", "plain"];
-        expected.retain(|stored_key| *stored_key != key);
+        expected.retain(|stored_key| *stored_key != decoded_key);
         assert_eq!(parse_keys(&listing, false).unwrap(), expected, "{xml_key}");
     }
     server.stop().await;
@@ -246,7 +250,7 @@ async fn xml_is_parsed_like_s3() {
         "{}",
         quiet_response.text()
     );
-    assert_eq!(server.model.counts(), (0, 0));
+    assert_eq!(server.model.object_and_upload_counts(), (0, 0));
 
     // Even if a key cannot be represented in XML 1.0, all responses must be well-formed.
     let create_response = send_ok(
@@ -332,7 +336,7 @@ async fn xml_objects_are_returned_unchanged() {
 }
 
 #[tokio::test]
-async fn plus_in_copy_source_is_a_space() {
+async fn plus_in_copy_source_is_decoded_as_space() {
     let server = server_with_bucket().await;
     for (path, body) in [("a%20b", "space"), ("a%2Bb", "plus"), ("%C3%A4", "letter")] {
         send_ok(
@@ -401,7 +405,7 @@ async fn checksums_of_all_kinds_are_verified() {
     let part_path = format!("/photos/parts?partNumber=1&uploadId={upload_id}");
     let error_code = async |request: TestRequest| request.send(server.address).await.code();
     // Checksums of `hello world`, computed with `awscrt.checksums` and Python's hashlib.
-    for (kind, checksum) in [
+    for (algorithm, checksum) in [
         ("md5", "XrY7u+Ae7tCTyyK7j1rNww==".to_owned()),
         (
             "sha512",
@@ -411,7 +415,7 @@ async fn checksums_of_all_kinds_are_verified() {
         ("xxhash3", "1Eex6kDmmIs=".to_owned()),
         ("xxhash128", "340J6T+HSQCpm4d1zBW2xw==".to_owned()),
     ] {
-        let header_name = format!("x-amz-checksum-{kind}");
+        let header_name = format!("x-amz-checksum-{algorithm}");
         for path in ["/photos/k", &part_path] {
             let put_request = |body: &'static str| {
                 TestRequest::new("PUT", path, ALICE)
@@ -422,10 +426,10 @@ async fn checksums_of_all_kinds_are_verified() {
             assert_eq!(
                 error_code(put_request("hello worlds")).await,
                 "BadDigest",
-                "{kind}"
+                "{algorithm}"
             );
             let put_with_algorithm = put_request("hello world")
-                .header("x-amz-sdk-checksum-algorithm", &kind.to_uppercase());
+                .header("x-amz-sdk-checksum-algorithm", &algorithm.to_uppercase());
             send_ok(&server, put_with_algorithm).await;
         }
         let delete_request =
@@ -434,7 +438,7 @@ async fn checksums_of_all_kinds_are_verified() {
         assert_eq!(
             error_code(delete_request.body(delete_xml)).await,
             "BadDigest",
-            "{kind}"
+            "{algorithm}"
         );
         // These requests carry no object data, so a checksum header of this algorithm cannot be
         // verified and must be rejected.
@@ -455,12 +459,13 @@ async fn checksums_of_all_kinds_are_verified() {
             assert_eq!(
                 error_code(request.header(&header_name, &checksum)).await,
                 "InvalidRequest",
-                "{kind}"
+                "{algorithm}"
             );
         }
         for request in [copy_request, create_request] {
             assert_eq!(
-                error_code(request.header("x-amz-checksum-algorithm", &kind.to_uppercase())).await,
+                error_code(request.header("x-amz-checksum-algorithm", &algorithm.to_uppercase()))
+                    .await,
                 "InvalidRequest"
             );
         }
@@ -469,7 +474,7 @@ async fn checksums_of_all_kinds_are_verified() {
         .header("x-amz-checksum-blake3", "AAAA")
         .body("a");
     assert_eq!(error_code(unknown_algorithm_put).await, "InvalidRequest");
-    assert_eq!(server.model.counts(), (1, 1));
+    assert_eq!(server.model.object_and_upload_counts(), (1, 1));
     server.stop().await;
 }
 
@@ -501,8 +506,8 @@ async fn chunked_xml_body_is_verified_against_trailing_checksum() {
         delete_request(b"other").send(server.address).await.code(),
         "BadDigest"
     );
-    assert_eq!(server.model.counts(), (1, 0));
+    assert_eq!(server.model.object_and_upload_counts(), (1, 0));
     send_ok(&server, delete_request(delete_xml.as_bytes())).await;
-    assert_eq!(server.model.counts(), (0, 0));
+    assert_eq!(server.model.object_and_upload_counts(), (0, 0));
     server.stop().await;
 }

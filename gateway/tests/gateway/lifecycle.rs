@@ -1,7 +1,7 @@
 //! Tests of lifecycle expiration against a real gateway, nodes and metadata replicas, with the
 //! length of a day set to a few seconds.
 
-use crate::http_front::{has_boto3, output_text};
+use crate::http_front::{has_boto3, stdout_and_stderr};
 use crate::support::front::bind_http;
 use crate::support::harness::{Cluster, put, read};
 use std::sync::atomic::Ordering;
@@ -28,7 +28,7 @@ async fn gateway_with_short_days(cluster: &Cluster) -> Gateway {
     cluster.gateway_with(config).await
 }
 
-async fn advance_cluster_time(cluster: &Cluster) {
+async fn keep_cluster_time_current(cluster: &Cluster) {
     loop {
         cluster
             .run_command(ClusterCommand::SetTime {
@@ -82,11 +82,11 @@ async fn lifecycle_rules_expire_objects_for_boto3() {
     let server_task = tokio::spawn(server.run(std::future::pending()));
     let output = tokio::select! {
         output = timeout(Duration::from_secs(110), command.kill_on_drop(true).output()) => output,
-        () = advance_cluster_time(&cluster) => unreachable!(),
+        () = keep_cluster_time_current(&cluster) => unreachable!(),
     };
     let output = output.expect("the boto3 script timed out").unwrap();
-    println!("{}", output_text(&output));
-    assert!(output.status.success(), "{}", output_text(&output));
+    println!("{}", stdout_and_stderr(&output));
+    assert!(output.status.success(), "{}", stdout_and_stderr(&output));
     let counters = gateway.counters();
     for (name, counter) in [
         ("objects", &counters.lifecycle_objects),
@@ -117,7 +117,7 @@ async fn fetch_scan_progress(gateway: &Gateway, group: MetaGroupId) -> Lifecycle
     }
 }
 
-async fn wait_for_scan(
+async fn wait_for_scan_to_finish(
     gateway: &Gateway,
     group: MetaGroupId,
     midnight_ms: u64,
@@ -224,7 +224,7 @@ async fn lifecycle_scan_resumes_from_another_gateways_checkpoint() {
         .unwrap()
         .unwrap();
     let lifecycle_task = gateway.start_lifecycle();
-    let progress = wait_for_scan(&gateway, group, midnight_ms).await;
+    let progress = wait_for_scan_to_finish(&gateway, group, midnight_ms).await;
     assert_eq!((progress.rows, progress.removed), (3, 1));
     assert_eq!(
         which_keys_exist().await,
@@ -237,7 +237,7 @@ async fn lifecycle_scan_resumes_from_another_gateways_checkpoint() {
             now_ms: midnight_ms + day_ms,
         })
         .await;
-    let progress = wait_for_scan(&gateway, group, midnight_ms + day_ms).await;
+    let progress = wait_for_scan_to_finish(&gateway, group, midnight_ms + day_ms).await;
     assert_eq!((progress.rows, progress.removed), (2, 2));
     assert_eq!(which_keys_exist().await, [false; 3]);
     drop(lifecycle_task);

@@ -140,7 +140,7 @@ async fn client_fails_over_from_stopping_gateway() {
     }
     let first_gateway_status = first_gateway.status.clone();
     let stop_task = tokio::spawn(first_gateway.stop());
-    let failover = async {
+    let wait_for_failover = async {
         while second_gateway.status.connection_count() == 0 {
             client
                 .head_object("photos", "long", &GetOptions::default())
@@ -150,7 +150,7 @@ async fn client_fails_over_from_stopping_gateway() {
     };
     tokio::select! {
         result = &mut hanging_put => panic!("{result:?}"),
-        failover_result = timeout(rdma_front::scaled(Duration::from_secs(30)), failover) => failover_result.expect("the client should fail over to the second gateway"),
+        failover_result = timeout(rdma_front::scaled_for_vm(Duration::from_secs(30)), wait_for_failover) => failover_result.expect("the client should fail over to the second gateway"),
     }
     assert_eq!(
         first_gateway_status.connection_count(),
@@ -160,10 +160,13 @@ async fn client_fails_over_from_stopping_gateway() {
     client.disconnect().await;
     let result = hanging_put.await;
     assert!(matches!(result, Err(Error::OutcomeUnknown)), "{result:?}");
-    timeout(rdma_front::scaled(Duration::from_secs(30)), stop_task)
-        .await
-        .expect("the gateway should stop once its connections are closed")
-        .unwrap();
+    timeout(
+        rdma_front::scaled_for_vm(Duration::from_secs(30)),
+        stop_task,
+    )
+    .await
+    .expect("the gateway should stop once its connections are closed")
+    .unwrap();
     drop((client, body));
     second_gateway.wait_until_idle().await;
     second_gateway.stop().await;
@@ -242,7 +245,7 @@ async fn unknown_outcome_is_retried_only_when_safe() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rejected_retry_leaves_outcome_unknown() {
+async fn denied_retry_leaves_first_attempts_outcome_unknown() {
     use std::sync::atomic::Ordering::Relaxed;
     let model = model_with_bucket().await;
     let rdma_server = RdmaTestServer::start(model.clone(), |_| {}).await;
@@ -252,7 +255,7 @@ async fn rejected_retry_leaves_outcome_unknown() {
     let body = client.buffer(100).await.unwrap().freeze();
     model.hang_next_write.store(true, Relaxed);
     let options = PutOptions::default();
-    let disable_user_future = async {
+    let disable_user_after_first_attempt = async {
         eventually("the object is stored", || {
             model.put_count.load(Relaxed) == 1
         })
@@ -261,7 +264,7 @@ async fn rejected_retry_leaves_outcome_unknown() {
     };
     let (put_result, ()) = tokio::join!(
         client.put_object("photos", "a", &body, &options),
-        disable_user_future
+        disable_user_after_first_attempt
     );
     assert!(
         matches!(put_result, Err(Error::OutcomeUnknown)),

@@ -28,7 +28,7 @@ pub struct ClusterFixture {
     cluster: Cluster,
     gateway: Gateway,
     pub http_address: SocketAddr,
-    rdma_listener: RdmaTestServer,
+    rdma_server: RdmaTestServer,
     stop_tx: oneshot::Sender<()>,
     server_task: tokio::task::JoinHandle<()>,
 }
@@ -52,19 +52,19 @@ impl ClusterFixture {
         let server_task = tokio::spawn(server.run(async move {
             let _ = stop_rx.await;
         }));
-        let rdma_server = RdmaTestServer::for_gateway(gateway.clone()).await;
+        let rdma_server = RdmaTestServer::start_with_gateway(gateway.clone()).await;
         Self {
             cluster,
             gateway,
             http_address,
-            rdma_listener: rdma_server,
+            rdma_server,
             stop_tx,
             server_task,
         }
     }
 
     pub async fn client(&self, provider: Provider) -> Client {
-        let mut config = self.rdma_listener.config(provider, ROOT);
+        let mut config = self.rdma_server.config(provider, ROOT);
         config.pool_bytes = 160 << 20;
         Client::connect(config).await.unwrap()
     }
@@ -83,8 +83,8 @@ impl ClusterFixture {
     }
 
     pub async fn stop(self) {
-        self.rdma_listener.wait_until_idle().await;
-        self.rdma_listener.stop().await;
+        self.rdma_server.wait_until_idle().await;
+        self.rdma_server.stop().await;
         let _ = self.stop_tx.send(());
         self.server_task.await.unwrap();
         self.gateway.shutdown().await;
@@ -97,8 +97,13 @@ pub async fn buffer_with(client: &Client, bytes: &[u8]) -> Frozen {
     buffer.freeze()
 }
 
-async fn read(client: &Client, key: &str, capacity: usize, range: Range) -> Result<Vec<u8>, Error> {
-    let destination = client.buffer(capacity).await.unwrap();
+async fn read(
+    client: &Client,
+    key: &str,
+    buffer_bytes: usize,
+    range: Range,
+) -> Result<Vec<u8>, Error> {
+    let destination = client.buffer(buffer_bytes).await.unwrap();
     let options = GetOptions {
         range,
         ..GetOptions::default()
@@ -112,7 +117,7 @@ async fn read(client: &Client, key: &str, capacity: usize, range: Range) -> Resu
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn objects_of_every_size_round_trip_in_all_modes() {
+async fn objects_of_every_size_round_trip_in_all_put_modes() {
     let fixture = ClusterFixture::start().await;
     for provider in PROVIDERS {
         let client = fixture.client(provider).await;
@@ -215,10 +220,10 @@ async fn objects_of_every_size_round_trip_in_all_modes() {
 /// Transfers must work with caller-provided buffers, even if the objects are far larger than the
 /// client's buffer pool. Over shared memory and TCP, the bytes are copied through that pool.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn caller_memory_is_used_in_place() {
+async fn caller_provided_buffers_work_with_a_small_client_pool() {
     let fixture = ClusterFixture::start().await;
     for provider in PROVIDERS {
-        let mut config = fixture.rdma_listener.config(provider, ROOT);
+        let mut config = fixture.rdma_server.config(provider, ROOT);
         config.pool_bytes = 1 << 20;
         let client = Client::connect(config).await.unwrap();
         let mut transferred_bytes = 0;
@@ -490,7 +495,7 @@ async fn conditions_checksums_and_headers_match_s3() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn listings_stream_and_uploads_complete() {
+async fn long_listings_and_part_lists_span_several_messages() {
     let fixture = ClusterFixture::start().await;
     let clients = [
         fixture.client(Provider::Shm).await,
@@ -630,7 +635,7 @@ async fn listings_stream_and_uploads_complete() {
         )
         .await;
     assert_eq!(result.unwrap_err().code(), Some("InvalidPartOrder"));
-    let parts_never_uploaded: Vec<NamedPart> = (1..=1000)
+    let long_invalid_part_list: Vec<NamedPart> = (1..=1000)
         .map(|number| NamedPart {
             number,
             ..parts[0].clone()
@@ -641,7 +646,7 @@ async fn listings_stream_and_uploads_complete() {
             "bucket",
             "big",
             &upload_id,
-            &parts_never_uploaded,
+            &long_invalid_part_list,
             &CompleteOptions::default(),
         )
         .await;
@@ -864,23 +869,23 @@ async fn calls_fall_back_to_http_without_rdma() {
 }
 
 /// Asserts that invalid requests get the same error code over HTTP and RDMA.
-async fn assert_same_rejections(client: &Client, rdma_client: &Client) {
+async fn assert_same_rejections(http_client: &Client, rdma_client: &Client) {
     let error_code = |error: Error| error.code().unwrap_or("none").to_owned();
-    for client in [client, rdma_client] {
+    for http_client in [http_client, rdma_client] {
         for (start, end) in [(0, 0), (5, 5), (5, 2)] {
             let range = Range::From(start, Some(end));
             assert_eq!(
-                error_code(read(client, "http", 300_000, range).await.unwrap_err()),
+                error_code(read(http_client, "http", 300_000, range).await.unwrap_err()),
                 "InvalidArgument"
             );
             let options = GetOptions {
                 range,
                 ..GetOptions::default()
             };
-            let head_result = client.head_object("bucket", "http", &options).await;
+            let head_result = http_client.head_object("bucket", "http", &options).await;
             assert_eq!(error_code(head_result.unwrap_err()), "InvalidArgument");
         }
-        let content = buffer_with(client, b"x").await;
+        let content = buffer_with(http_client, b"x").await;
         for (bucket, key, header, expected) in [
             ("..", "k", ("x-amz-meta-a", "v"), "InvalidBucketName"),
             (
@@ -903,7 +908,7 @@ async fn assert_same_rejections(client: &Client, rdma_client: &Client) {
                 headers,
                 ..PutOptions::default()
             };
-            let error = client
+            let error = http_client
                 .put_object(bucket, key, &content, &options)
                 .await
                 .unwrap_err();
@@ -915,7 +920,10 @@ async fn assert_same_rejections(client: &Client, rdma_client: &Client) {
 /// Starts a proxy that changes every 0xee byte to 0xef, in both directions. Only bodies are
 /// corrupted, because 0xee does not occur in HTTP headers.
 async fn start_tampering_proxy(server_address: SocketAddr) -> SocketAddr {
-    async fn tamper(mut reader: impl AsyncRead + Unpin, mut writer: impl AsyncWrite + Unpin) {
+    async fn copy_with_corruption(
+        mut reader: impl AsyncRead + Unpin,
+        mut writer: impl AsyncWrite + Unpin,
+    ) {
         let mut bytes = vec![0; 1 << 16];
         while let Ok(len @ 1..) = reader.read(&mut bytes).await {
             bytes[..len]
@@ -936,8 +944,8 @@ async fn start_tampering_proxy(server_address: SocketAddr) -> SocketAddr {
                 .await
                 .unwrap()
                 .into_split();
-            tokio::spawn(tamper(from_client, to_server));
-            tokio::spawn(tamper(from_server, to_client));
+            tokio::spawn(copy_with_corruption(from_client, to_server));
+            tokio::spawn(copy_with_corruption(from_server, to_client));
         }
     });
     proxy_address
@@ -1003,11 +1011,11 @@ async fn disabled_user_is_disconnected_and_client_reconnects() {
         .unwrap()
         .unwrap();
     let mut raw_client =
-        rdma_front::RawClient::log_in(&fixture.rdma_listener.tcp, ("alice", "alice-secret"))
+        rdma_front::RawClient::log_in(&fixture.rdma_server.tcp, ("alice", "alice-secret"))
             .await
             .unwrap();
     let client = fixture
-        .rdma_listener
+        .rdma_server
         .client(Provider::Shm, ("alice", "alice-secret"))
         .await;
     metadata
@@ -1068,7 +1076,7 @@ mod verbs {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
-    async fn objects_round_trip_in_all_modes() {
+    async fn objects_round_trip_in_push_and_pull_modes() {
         let fixture = ClusterFixture::start_with_nodes(3).await;
         let client = fixture.client(Provider::Verbs).await;
         assert_eq!(client.transport().await.unwrap(), "verbs");

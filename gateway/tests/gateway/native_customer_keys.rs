@@ -67,7 +67,7 @@ async fn read(
     Ok(buffer.unwrap()[..result?.bytes].to_vec())
 }
 
-fn error_code<T>(result: Result<T, Error>) -> String {
+fn error_code_or_message<T>(result: Result<T, Error>) -> String {
     result.err().map_or("none".to_owned(), |error| {
         error
             .code()
@@ -76,7 +76,7 @@ fn error_code<T>(result: Result<T, Error>) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn objects_and_parts_need_their_key_over_rdma_and_http() {
+async fn objects_and_parts_need_their_customer_key_over_rdma_and_http() {
     let cluster = Cluster::start(14, 1).await;
     let encryption = EncryptionSettings {
         allow_sse_c_over_http: true,
@@ -90,7 +90,7 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
         .await;
     let ((http_address, server_task), rdma_server) = (
         serve(&gateway).await,
-        RdmaTestServer::for_gateway(gateway.clone()).await,
+        RdmaTestServer::start_with_gateway(gateway.clone()).await,
     );
     let (bytes, put_options) = (pattern(1, (5 << 20) + 70_000), PutOptions::default());
     let put_response = sse_c_http_request("PUT", "theirs")
@@ -124,9 +124,9 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
                 .await
                 .unwrap();
         }
-        let key = &bytes.len().to_string();
+        let multipart_key = &bytes.len().to_string();
         let upload_id = client
-            .create_upload("bucket", key, &Headers::default(), None)
+            .create_upload("bucket", multipart_key, &Headers::default(), None)
             .await
             .unwrap();
         let mut parts = Vec::new();
@@ -134,13 +134,27 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
             for client_without_valid_key in [&wrong_key_client, &keyless_client] {
                 let content = buffer_with(client_without_valid_key, b"x").await;
                 let result = client_without_valid_key
-                    .upload_part("bucket", key, &upload_id, number, &content, &put_options)
+                    .upload_part(
+                        "bucket",
+                        multipart_key,
+                        &upload_id,
+                        number,
+                        &content,
+                        &put_options,
+                    )
                     .await;
-                assert_eq!(error_code(result), "InvalidRequest");
+                assert_eq!(error_code_or_message(result), "InvalidRequest");
             }
             let content = buffer_with(&client, part).await;
             let put_result = client
-                .upload_part("bucket", key, &upload_id, number, &content, &put_options)
+                .upload_part(
+                    "bucket",
+                    multipart_key,
+                    &upload_id,
+                    number,
+                    &content,
+                    &put_options,
+                )
                 .await;
             parts.push(NamedPart {
                 number,
@@ -151,7 +165,7 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
         client
             .complete_upload(
                 "bucket",
-                key,
+                multipart_key,
                 &upload_id,
                 &parts,
                 &CompleteOptions::default(),
@@ -160,22 +174,25 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
             .unwrap();
 
         for length in [0, 1000, 70_000, 1 << 20, bytes.len()] {
-            let (key, get_options) = (&*length.to_string(), GetOptions::default());
+            let (multipart_key, get_options) = (&*length.to_string(), GetOptions::default());
             assert!(
-                read(&client, ("bucket", key), Range::All).await.unwrap() == bytes[..length],
-                "{key}"
+                read(&client, ("bucket", multipart_key), Range::All)
+                    .await
+                    .unwrap()
+                    == bytes[..length],
+                "{multipart_key}"
             );
             assert!(
-                sse_c_http_request("GET", key)
+                sse_c_http_request("GET", multipart_key)
                     .send(http_address)
                     .await
                     .body
                     .unwrap()
                     == bytes[..length],
-                "{key}"
+                "{multipart_key}"
             );
             let head_output = client
-                .head_object("bucket", key, &get_options)
+                .head_object("bucket", multipart_key, &get_options)
                 .await
                 .unwrap();
             assert_eq!(
@@ -190,26 +207,37 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
                 (&keyless_client, "InvalidRequest"),
             ] {
                 assert_eq!(
-                    error_code(read(client_without_valid_key, ("bucket", key), Range::All).await),
+                    error_code_or_message(
+                        read(
+                            client_without_valid_key,
+                            ("bucket", multipart_key),
+                            Range::All
+                        )
+                        .await
+                    ),
                     expected_code,
-                    "{key}"
+                    "{multipart_key}"
                 );
                 assert_eq!(
-                    error_code(
+                    error_code_or_message(
                         client_without_valid_key
-                            .head_object("bucket", key, &get_options)
+                            .head_object("bucket", multipart_key, &get_options)
                             .await
                     ),
                     expected_code,
-                    "{key}"
+                    "{multipart_key}"
                 );
             }
         }
-        let boundary_range = Range::From((5 << 20) - 2, Some((5 << 20) + 2));
+        let range_across_part_boundary = Range::From((5 << 20) - 2, Some((5 << 20) + 2));
         assert_eq!(
-            read(&client, ("bucket", key), boundary_range)
-                .await
-                .unwrap(),
+            read(
+                &client,
+                ("bucket", multipart_key),
+                range_across_part_boundary
+            )
+            .await
+            .unwrap(),
             bytes[(5 << 20) - 2..(5 << 20) + 2]
         );
 
@@ -223,7 +251,7 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
             .await
             .unwrap();
         assert_eq!(
-            error_code(read(&client, ("bucket", "plain"), Range::All).await),
+            error_code_or_message(read(&client, ("bucket", "plain"), Range::All).await),
             "InvalidRequest"
         );
         for (header, expected_code) in [
@@ -239,7 +267,7 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
                 },
             );
             assert_eq!(
-                error_code(
+                error_code_or_message(
                     client
                         .put_object("bucket", "both", &content, &options)
                         .await
@@ -268,7 +296,7 @@ async fn customer_key_requires_encrypted_connection() {
     .await;
     for provider in PROVIDERS {
         let config = || rdma_server.config(provider, ALICE);
-        for (config, reason) in [
+        for (config, expected_message) in [
             (config(), "supports only plain text"),
             (
                 ClientConfig {
@@ -285,8 +313,8 @@ async fn customer_key_requires_encrypted_connection() {
                 "is unencrypted",
             ),
         ] {
-            let error_message = error_code(connect_with_key(config, CUSTOMER_KEY).await);
-            assert!(error_message.contains(reason), "{error_message}");
+            let error_message = error_code_or_message(connect_with_key(config, CUSTOMER_KEY).await);
+            assert!(error_message.contains(expected_message), "{error_message}");
         }
         let mut raw_client = RawClient::log_in(&rdma_server.endpoint(provider), ALICE)
             .await
@@ -342,7 +370,7 @@ async fn set_deny_policy(model: &Model, condition: Value) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn policies_can_require_encrypted_connection_and_key() {
+async fn policies_can_require_encrypted_connection_and_customer_key() {
     let model = model_with_bucket().await;
     let rdma_server = RdmaTestServer::start(model.clone(), |_| {}).await;
     let config = || rdma_server.config(Provider::Tcp, ALICE);
@@ -369,19 +397,19 @@ async fn policies_can_require_encrypted_connection_and_key() {
         set_deny_policy(&model, condition.clone()).await;
         for (client, expected) in clients.iter().zip(expected) {
             assert_eq!(
-                error_code(store(client, "k", b"hello").await),
+                error_code_or_message(store(client, "k", b"hello").await),
                 expected,
                 "{condition}"
             );
             assert_eq!(
-                error_code(read(client, ("photos", "k"), Range::All).await),
+                error_code_or_message(read(client, ("photos", "k"), Range::All).await),
                 expected,
                 "{condition}"
             );
             let result = client
                 .create_upload("photos", "k", &Headers::default(), None)
                 .await;
-            assert_eq!(error_code(result), expected, "{condition}");
+            assert_eq!(error_code_or_message(result), expected, "{condition}");
         }
     }
     drop(clients);

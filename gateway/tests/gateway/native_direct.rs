@@ -7,7 +7,7 @@
 
 use crate::native_cluster::buffer_with;
 use crate::support::harness::{Cluster, pattern, put};
-use crate::support::rdma_front::{self, RdmaTestServer, eventually, retry_until, scaled};
+use crate::support::rdma_front::{self, RdmaTestServer, eventually, retry_until, scaled_for_vm};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tenfour_client::native::{
@@ -29,7 +29,7 @@ use tokio::time::{sleep, timeout};
 const MIB: usize = 1 << 20;
 /// Two full stripes, and a short one whose last shard has padding.
 const OBJECT_BYTES: usize = 21 * MIB + 12_345;
-const MARKER: u8 = 0xa5;
+const UNWRITTEN_BYTE: u8 = 0xa5;
 
 struct Fixture {
     cluster: Cluster,
@@ -40,7 +40,7 @@ struct Fixture {
 
 /// Configures the endpoints on which a node accepts clients: shared memory, TCP, and the RDMA
 /// device if there is one.
-fn listen_for_clients(config: &mut NodeConfig) {
+fn configure_client_listeners(config: &mut NodeConfig) {
     let socket = config.disks[0]
         .dir
         .join(format!("node-{}.s3", config.node.0));
@@ -55,7 +55,7 @@ fn listen_for_clients(config: &mut NodeConfig) {
 impl Fixture {
     async fn start(node_count: u32, configure: impl FnOnce(&mut GatewayConfig)) -> Self {
         rdma_front::scale_timeouts();
-        let cluster = Cluster::start_configured(node_count, listen_for_clients).await;
+        let cluster = Cluster::start_configured(node_count, configure_client_listeners).await;
         Self::with_cluster(cluster, configure).await
     }
 
@@ -64,7 +64,7 @@ impl Fixture {
         config.min_hedge_delay = Duration::from_secs(20);
         configure(&mut config);
         let gateway = cluster.gateway_with(config).await;
-        let server = RdmaTestServer::for_gateway(gateway.clone()).await;
+        let server = RdmaTestServer::start_with_gateway(gateway.clone()).await;
         let content = pattern(1, OBJECT_BYTES);
         let fixture = Self {
             cluster,
@@ -93,23 +93,26 @@ impl Fixture {
     /// untouched. Returns the buffer, and whether the read was direct.
     async fn read(&self, client: &Client, key: &str, start: usize, end: usize) -> (Buffer, bool) {
         let mut buffer = client.buffer(end - start + MIB).await.unwrap();
-        buffer.fill(MARKER);
+        buffer.fill(UNWRITTEN_BYTE);
         let options = GetOptions {
             range: Range::From(start as u64, Some(end as u64)),
             ..GetOptions::default()
         };
         let (buffer, result) = client.get_object("bucket", key, buffer, &options).await;
-        let (buffer, got) = (buffer.unwrap(), result.unwrap());
-        assert_eq!(got.bytes, end - start);
+        let (buffer, get_output) = (buffer.unwrap(), result.unwrap());
+        assert_eq!(get_output.bytes, end - start);
         assert!(
-            buffer[..got.bytes] == self.content[start..end],
+            buffer[..get_output.bytes] == self.content[start..end],
             "{start}..{end}"
         );
-        assert!(is_marked(&buffer[got.bytes..]), "wrote past {start}..{end}");
-        (buffer, got.served.fabric == "direct")
+        assert!(
+            is_unwritten(&buffer[get_output.bytes..]),
+            "wrote past {start}..{end}"
+        );
+        (buffer, get_output.served.fabric == "direct")
     }
 
-    async fn is_direct(&self, client: &Client, key: &str) -> bool {
+    async fn whole_read_is_direct(&self, client: &Client, key: &str) -> bool {
         self.read(client, key, 0, OBJECT_BYTES).await.1
     }
 
@@ -117,32 +120,36 @@ impl Fixture {
     /// had to send some chunks itself.
     async fn starts_direct_read(&self, client: &Client, key: &str) -> bool {
         let direct_reads = &self.gateway.counters().direct_reads;
-        let count_before = count(direct_reads);
+        let count_before = load_counter(direct_reads);
         self.read(client, key, 0, OBJECT_BYTES).await;
-        count(direct_reads) > count_before
+        load_counter(direct_reads) > count_before
     }
 
     /// Returns the number of bytes that nodes have written directly to clients, and the number that
     /// the gateway has fetched from nodes.
-    fn traffic(&self) -> (usize, usize) {
+    fn direct_and_gateway_bytes(&self) -> (usize, usize) {
         let counters = self.gateway.counters();
         let fetched_bytes = &counters.traffic.get(Provider::Shm).fetched_bytes;
-        (count(&counters.direct_bytes), count(fetched_bytes))
+        (
+            load_counter(&counters.direct_bytes),
+            load_counter(fetched_bytes),
+        )
     }
 
     /// Repeats a read until nodes deliver the whole range directly, with no bytes passing through
     /// the gateway.
-    async fn read_from_nodes(&self, client: &Client, start: usize, end: usize) {
+    async fn read_until_fully_direct(&self, client: &Client, start: usize, end: usize) {
         retry_until("nodes deliver the whole range", async || {
-            let (direct_bytes, gateway_bytes) = self.traffic();
+            let (direct_bytes, gateway_bytes) = self.direct_and_gateway_bytes();
             let (_, is_direct) = self.read(client, "object", start, end).await;
-            is_direct && self.traffic() == (direct_bytes + end - start, gateway_bytes)
+            is_direct
+                && self.direct_and_gateway_bytes() == (direct_bytes + end - start, gateway_bytes)
         })
         .await;
     }
 
     /// Returns the node that holds the object's first bytes.
-    async fn first_node(&self) -> u32 {
+    async fn node_with_first_shard(&self) -> u32 {
         let client = self.client(Provider::Shm).await;
         let read_counts = || self.cluster.disks.values().map(FaultyDisk::read_count);
         let mut reading_nodes: Vec<u32> = Vec::new();
@@ -151,7 +158,7 @@ impl Fixture {
             self.read(&client, "object", 0, MIB).await;
             reading_nodes = (0..)
                 .zip(read_counts().zip(counts_before))
-                .filter(|(_, (now, before))| now > before)
+                .filter(|(_, (count_after, before))| count_after > before)
                 .map(|(node, _)| node)
                 .collect();
             reading_nodes.len() == 1
@@ -168,11 +175,11 @@ impl Fixture {
     }
 }
 
-fn is_marked(bytes: &[u8]) -> bool {
-    bytes.iter().all(|byte| *byte == MARKER)
+fn is_unwritten(bytes: &[u8]) -> bool {
+    bytes.iter().all(|byte| *byte == UNWRITTEN_BYTE)
 }
 
-fn count(counter: &AtomicU64) -> usize {
+fn load_counter(counter: &AtomicU64) -> usize {
     counter.load(Ordering::Relaxed) as usize
 }
 
@@ -185,31 +192,34 @@ async fn assert_nodes_deliver_all_ranges(fixture: &Fixture, provider: Provider) 
         (9 * MIB + 777, 11 * MIB + 3),
         (OBJECT_BYTES - MIB, OBJECT_BYTES),
     ] {
-        fixture.read_from_nodes(&client, start, end).await;
+        fixture.read_until_fully_direct(&client, start, end).await;
     }
 }
 
 /// Asserts that a node cannot write to the client's buffer if its disk responds after the gateway
 /// has given up on it and the call has returned.
 async fn assert_late_node_cannot_write(fixture: &Fixture, provider: Provider) {
-    let (client, late_node) = (fixture.client(provider).await, fixture.first_node().await);
-    let read_delay = scaled(Duration::from_millis(1500));
+    let (client, late_node) = (
+        fixture.client(provider).await,
+        fixture.node_with_first_shard().await,
+    );
+    let read_delay = scaled_for_vm(Duration::from_millis(1500));
     let failures = &fixture.gateway.counters().direct_failures;
     retry_until("the gateway gives up on the late node", async || {
-        fixture.read_from_nodes(&client, 0, 2 * MIB).await;
-        let failures_before = count(failures);
+        fixture.read_until_fully_direct(&client, 0, 2 * MIB).await;
+        let failures_before = load_counter(failures);
         fixture.set_read_delay(late_node, read_delay);
         let (mut buffer, _) = fixture.read(&client, "object", 0, 2 * MIB).await;
-        buffer.fill(MARKER);
+        buffer.fill(UNWRITTEN_BYTE);
         fixture.set_read_delay(late_node, Duration::ZERO);
         sleep(2 * read_delay).await;
-        assert!(is_marked(&buffer));
-        count(failures) > failures_before
+        assert!(is_unwritten(&buffer));
+        load_counter(failures) > failures_before
     })
     .await;
 }
 
-fn hedge_early(config: &mut GatewayConfig) {
+fn use_short_hedge_delays(config: &mut GatewayConfig) {
     config.min_hedge_delay = Duration::from_millis(100);
     config.max_hedge_delay = Duration::from_millis(200);
 }
@@ -229,7 +239,7 @@ async fn nodes_deliver_exactly_the_requested_bytes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_deliver_the_version_of_an_open_object() {
+async fn direct_read_through_a_handle_returns_the_opened_version_after_an_overwrite() {
     let fixture = Fixture::start(3, |_| {}).await;
     let mut handles = Vec::new();
     for provider in [Provider::Shm, Provider::Tcp] {
@@ -242,12 +252,12 @@ async fn nodes_deliver_the_version_of_an_open_object() {
 
     for (client, handle) in handles {
         retry_until("nodes deliver the whole range", async || {
-            let (direct_bytes, gateway_bytes) = fixture.traffic();
+            let (direct_bytes, gateway_bytes) = fixture.direct_and_gateway_bytes();
             let buffer = client.buffer(12 * MIB).await.unwrap();
             let (buffer, result) = handle.read_into(777, buffer).await;
             assert_eq!(result.unwrap(), 12 * MIB);
             assert!(buffer.unwrap()[..] == fixture.content[777..][..12 * MIB]);
-            fixture.traffic() == (direct_bytes + 12 * MIB, gateway_bytes)
+            fixture.direct_and_gateway_bytes() == (direct_bytes + 12 * MIB, gateway_bytes)
         })
         .await;
     }
@@ -262,8 +272,12 @@ async fn short_ranges_and_encrypted_connections_pass_through_the_gateway() {
     let mut config = fixture.server.config(Provider::Tcp, ("root", "secret"));
     config.encryption = WireEncryption::Always;
     let encrypting_client = Client::connect(config).await.unwrap();
-    assert!(!fixture.is_direct(&encrypting_client, "object").await);
-    assert_eq!(count(&fixture.gateway.counters().direct_reads), 0);
+    assert!(
+        !fixture
+            .whole_read_is_direct(&encrypting_client, "object")
+            .await
+    );
+    assert_eq!(load_counter(&fixture.gateway.counters().direct_reads), 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -272,12 +286,12 @@ async fn cached_objects_pass_through_the_gateway_unless_only_their_start_is_cach
     let client = fixture.client(Provider::Shm).await;
     let mut config = fixture.server.config(Provider::Tcp, ("root", "secret"));
     config.encryption = WireEncryption::Always;
-    let caching_client = Client::connect(config).await.unwrap();
+    let cache_warming_client = Client::connect(config).await.unwrap();
     for (cached_bytes, is_direct) in [(MIB, true), (OBJECT_BYTES, false)] {
         // The cache admits a range on its second read.
         for _ in 0..2 {
             fixture
-                .read(&caching_client, "object", 0, cached_bytes)
+                .read(&cache_warming_client, "object", 0, cached_bytes)
                 .await;
         }
         assert!(!fixture.read(&client, "object", 0, MIB).await.1);
@@ -306,14 +320,16 @@ async fn encrypted_objects_pass_through_the_gateway() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn gateway_sends_the_chunks_of_damaged_and_dead_nodes() {
+async fn gateway_sends_chunks_that_damaged_or_dead_nodes_cannot_deliver() {
     let mut fixture = Fixture::start(14, |_| {}).await;
     let (client, node) = (
         fixture.client(Provider::Tcp).await,
-        fixture.first_node().await,
+        fixture.node_with_first_shard().await,
     );
-    fixture.read_from_nodes(&client, 0, OBJECT_BYTES).await;
-    let fallback_bytes_before = count(&fixture.gateway.counters().direct_fallback_bytes);
+    fixture
+        .read_until_fully_direct(&client, 0, OBJECT_BYTES)
+        .await;
+    let fallback_bytes_before = load_counter(&fixture.gateway.counters().direct_fallback_bytes);
     let disk = &fixture.cluster.disks[&node];
     for name in disk.file_names().iter().filter(|name| name.contains("seg")) {
         disk.corrupt(name, |bytes| {
@@ -321,15 +337,15 @@ async fn gateway_sends_the_chunks_of_damaged_and_dead_nodes() {
             bytes.for_each(|byte| *byte ^= 0x40);
         });
     }
-    assert!(fixture.is_direct(&client, "object").await);
+    assert!(fixture.whole_read_is_direct(&client, "object").await);
     let store = fixture.cluster.nodes[&node].disk(DiskId(node)).unwrap();
     assert!(!store.damaged_keys().is_empty());
     drop(store);
-    let fallback_bytes = count(&fixture.gateway.counters().direct_fallback_bytes);
+    let fallback_bytes = load_counter(&fixture.gateway.counters().direct_fallback_bytes);
     assert!((MIB..=3 * MIB).contains(&(fallback_bytes - fallback_bytes_before)));
 
     fixture.cluster.stop_node(node).await;
-    assert!(fixture.is_direct(&client, "object").await);
+    assert!(fixture.whole_read_is_direct(&client, "object").await);
     for offset in 1..4 {
         fixture.cluster.stop_node((node + offset) % 14).await;
     }
@@ -338,7 +354,7 @@ async fn gateway_sends_the_chunks_of_damaged_and_dead_nodes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn late_node_cannot_write_after_the_call_has_returned() {
-    let fixture = Fixture::start(14, hedge_early).await;
+    let fixture = Fixture::start(14, use_short_hedge_delays).await;
     for provider in [Provider::Shm, Provider::Tcp] {
         assert_late_node_cannot_write(&fixture, provider).await;
     }
@@ -346,11 +362,11 @@ async fn late_node_cannot_write_after_the_call_has_returned() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn late_node_cannot_write_after_the_call_was_cancelled() {
-    let fixture = Fixture::start(3, hedge_early).await;
+    let fixture = Fixture::start(3, use_short_hedge_delays).await;
     let client = fixture.client(Provider::Shm).await;
-    fixture.read_from_nodes(&client, 0, MIB).await;
+    fixture.read_until_fully_direct(&client, 0, MIB).await;
     let (pool_bytes, read_delay) = (client.free_bytes(), Duration::from_millis(1500));
-    fixture.set_read_delay(fixture.first_node().await, read_delay);
+    fixture.set_read_delay(fixture.node_with_first_shard().await, read_delay);
     let (buffer, options) = (
         client.buffer(pool_bytes).await.unwrap(),
         GetOptions::default(),
@@ -362,21 +378,21 @@ async fn late_node_cannot_write_after_the_call_was_cancelled() {
     })
     .await;
     let mut buffer = client.buffer(pool_bytes).await.unwrap();
-    buffer.fill(MARKER);
+    buffer.fill(UNWRITTEN_BYTE);
     sleep(read_delay).await;
-    assert!(is_marked(&buffer));
+    assert!(is_unwritten(&buffer));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn client_that_cannot_reach_the_nodes_falls_back() {
+async fn client_that_cannot_reach_the_nodes_reads_through_the_gateway() {
     let fixture = Fixture::start(3, |_| {}).await;
     for node in 0..3 {
         std::fs::remove_file(fixture.cluster.socket_path(node).with_extension("s3")).unwrap();
     }
     let client = fixture.client(Provider::Shm).await;
-    assert!(!fixture.is_direct(&client, "object").await);
+    assert!(!fixture.whole_read_is_direct(&client, "object").await);
     let counters = fixture.gateway.counters();
-    assert_eq!(count(&counters.direct_fallback_bytes), OBJECT_BYTES);
+    assert_eq!(load_counter(&counters.direct_fallback_bytes), OBJECT_BYTES);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -385,7 +401,7 @@ async fn reads_are_not_direct_if_most_nodes_have_no_client_listener() {
     // five are on those nodes.
     let configure_node = |config: &mut NodeConfig| {
         if config.node.0 < 5 {
-            listen_for_clients(config);
+            configure_client_listeners(config);
         }
     };
     let cluster = Cluster::start_configured(14, configure_node).await;
@@ -396,7 +412,7 @@ async fn reads_are_not_direct_if_most_nodes_have_no_client_listener() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_admits_only_valid_tickets_and_accepts_no_messages() {
-    let cluster = Cluster::start_configured(3, listen_for_clients).await;
+    let cluster = Cluster::start_configured(3, configure_client_listeners).await;
     let endpoint = Endpoint::Shm(cluster.socket_path(0).with_extension("s3"));
     let handshake_key = ClusterKey::from_bytes(PUBLIC_HANDSHAKE_KEY);
     let domain =
@@ -429,13 +445,15 @@ mod verbs {
         assert_nodes_deliver_all_ranges(&fixture, Provider::Verbs).await;
 
         let (client, options) = (fixture.client(Provider::Verbs).await, GetOptions::default());
-        fixture.read_from_nodes(&client, 0, OBJECT_BYTES).await;
-        let memory = client.adopt_bytes(vec![0; OBJECT_BYTES].into_boxed_slice());
-        let (memory, result) = client
-            .get_object("bucket", "object", memory, &options)
+        fixture
+            .read_until_fully_direct(&client, 0, OBJECT_BYTES)
+            .await;
+        let caller_buffer = client.adopt_bytes(vec![0; OBJECT_BYTES].into_boxed_slice());
+        let (caller_buffer, result) = client
+            .get_object("bucket", "object", caller_buffer, &options)
             .await;
         assert_eq!(result.unwrap().served.fabric, "direct");
-        assert!(memory.unwrap()[..] == fixture.content[..]);
+        assert!(caller_buffer.unwrap()[..] == fixture.content[..]);
         let counters = client.host_memory_counters();
         assert_eq!(
             (counters.zero_copy_transfers, counters.zero_copy_bytes),
@@ -446,7 +464,7 @@ mod verbs {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn late_node_cannot_write_after_the_call_has_returned() {
-        let fixture = Fixture::start(3, hedge_early).await;
+        let fixture = Fixture::start(3, use_short_hedge_delays).await;
         assert_late_node_cannot_write(&fixture, Provider::Verbs).await;
     }
 }

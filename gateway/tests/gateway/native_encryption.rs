@@ -5,7 +5,7 @@
 mod recorder;
 
 use crate::native_front::{ALICE, model_with_bucket, store};
-use crate::support::rdma_front::{RdmaTestServer, connect_unauthenticated, open_domain};
+use crate::support::rdma_front::{RdmaTestServer, connect_unauthenticated, open_client_domain};
 use recorder::RecordingProxy;
 use tenfour_client::native::{Client, ClientConfig, CustomerKey, Error, GetOptions};
 use tenfour_rdma::{
@@ -24,7 +24,7 @@ fn single_attempt_config(endpoint: Endpoint, encryption: WireEncryption) -> Clie
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn data_and_object_keys_are_encrypted_on_the_wire() {
+async fn data_and_object_names_are_encrypted_on_the_wire() {
     let rdma_server = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
     let Endpoint::Tcp(address) = rdma_server.endpoint(Provider::Tcp) else {
         panic!("expected a TCP endpoint")
@@ -190,7 +190,7 @@ async fn either_side_can_require_encryption() {
     })
     .await;
     let endpoint = rdma_server.endpoint(Provider::Tcp);
-    drop(connect_unauthenticated(&open_domain(Provider::Tcp), &endpoint).await);
+    drop(connect_unauthenticated(&open_client_domain(Provider::Tcp), &endpoint).await);
     let error = Client::connect(single_attempt_config(endpoint, Always))
         .await
         .err()

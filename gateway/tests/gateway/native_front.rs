@@ -13,8 +13,8 @@ use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_ops::Backend as _;
 use tenfour_rdma::{Endpoint, OperationError, Provider, Remote};
 use tenfour_types::native::{
-    Content, HEADER_BYTES, LoginResponse, Operation, Precondition, REQUESTS_MAX, Range, Read,
-    Request, Response, SLOT_BYTES, ToClient, ToGateway, TransferMode, crc64_digest,
+    Content, HEADER_BYTES, LoginResponse, Operation, Precondition, REQUEST_SLOT_BYTES,
+    REQUESTS_MAX, Range, Read, Request, Response, ToClient, ToGateway, TransferMode, crc64_digest,
     slot_body_offset,
 };
 use tenfour_types::{BucketName, Headers, Wire as _};
@@ -28,7 +28,7 @@ const BOB: (&str, &str) = ("BOB", "bob-secret-key");
 pub const PROVIDERS: [Provider; 2] = [Provider::Shm, Provider::Tcp];
 /// Environment variable that passes the gateway's endpoint to the child process that
 /// `kill_client_mid_put` starts.
-const VICTIM_ENDPOINT_VAR: &str = "TENFOUR_NATIVE_VICTIM";
+const CHILD_ENDPOINT_VAR: &str = "TENFOUR_NATIVE_VICTIM";
 
 pub async fn model_with_bucket() -> Model {
     let model = Model::default();
@@ -56,10 +56,10 @@ fn request(key: &str, operation: Operation) -> Request {
     }
 }
 
-fn put_operation(bytes: &[u8], size: u64, mode: TransferMode) -> Operation {
-    let digest = *blake3::hash(bytes).as_bytes();
+fn put_operation(digested_bytes: &[u8], declared_size: u64, mode: TransferMode) -> Operation {
+    let digest = *blake3::hash(digested_bytes).as_bytes();
     let content = Content {
-        size,
+        size: declared_size,
         digest,
         md5: None,
         checksum: None,
@@ -83,7 +83,7 @@ fn build_slot_contents(
     raw_client: &mut RawClient,
     request_id: u32,
     request: Request,
-    bytes: &[u8],
+    body: &[u8],
 ) -> Vec<u8> {
     let message = ToGateway::Request {
         id: request_id,
@@ -91,7 +91,7 @@ fn build_slot_contents(
     };
     let mut slot_bytes = raw_client.build_frame(&message);
     slot_bytes.resize(slot_body_offset(slot_bytes.len() - HEADER_BYTES), 0);
-    slot_bytes.extend_from_slice(bytes);
+    slot_bytes.extend_from_slice(body);
     slot_bytes
 }
 
@@ -132,7 +132,7 @@ async fn login_requires_secret_key_and_failures_are_indistinguishable() {
                 .all(|error| error.code == "AccessDenied" && *error == errors[0]),
             "{errors:?}"
         );
-        let domain = rdma_front::open_domain(provider);
+        let domain = rdma_front::open_client_domain(provider);
         for date in ["19700101", "nonsense", "99999999"] {
             let (connection, client_greeting, server_greeting) =
                 connect_unauthenticated(&domain, &rdma_server.endpoint(provider)).await;
@@ -186,7 +186,7 @@ async fn login_requires_secret_key_and_failures_are_indistinguishable() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejecting_unknown_user_takes_as_long_as_rejecting_wrong_secret() {
     let rdma_server = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
-    let domain = rdma_front::open_domain(Provider::Tcp);
+    let domain = rdma_front::open_client_domain(Provider::Tcp);
     let mut durations_by_case = [Vec::new(), Vec::new()];
     for iteration in 0..60 {
         let case_index = iteration % 2;
@@ -230,7 +230,7 @@ async fn silent_or_malformed_client_is_disconnected() {
     })
     .await;
     for provider in PROVIDERS {
-        let domain = rdma_front::open_domain(provider);
+        let domain = rdma_front::open_client_domain(provider);
         // Garbage instead of a login.
         let (connection, ..) =
             connect_unauthenticated(&domain, &rdma_server.endpoint(provider)).await;
@@ -254,7 +254,7 @@ async fn silent_or_malformed_client_is_disconnected() {
     rdma_server.wait_until_idle().await;
     // The number of unauthenticated connections is limited. At the limit, a new connection evicts
     // the unauthenticated connection that has been idle the longest.
-    let domain = rdma_front::open_domain(Provider::Tcp);
+    let domain = rdma_front::open_client_domain(Provider::Tcp);
     let mut silent_connections = Vec::new();
     for _ in 0..8 {
         silent_connections.push(connect_unauthenticated(&domain, &rdma_server.tcp).await);
@@ -367,7 +367,7 @@ async fn crc_digests_are_accepted_only_over_shm_or_a_trusted_network() {
             RdmaTestServer::start(model, |config| config.trusts_network = trusts_network).await;
         for provider in PROVIDERS {
             let is_crc_accepted = trusts_network || provider == Provider::Shm;
-            for (checksummed_data, should_be_stored) in
+            for (checksummed_data, expects_success) in
                 [(&data[..], is_crc_accepted), (b"other data", false)]
             {
                 let mut raw_client = RawClient::log_in(&rdma_server.endpoint(provider), ALICE)
@@ -391,7 +391,7 @@ async fn crc_digests_are_accepted_only_over_shm_or_a_trusted_network() {
                 let Some(ToClient::Reply { result, .. }) = raw_client.receive().await else {
                     panic!("expected a Reply message from the gateway")
                 };
-                assert_eq!(result.is_ok(), should_be_stored, "{provider}: {result:?}");
+                assert_eq!(result.is_ok(), expects_success, "{provider}: {result:?}");
             }
             let client = rdma_server.client(provider, ALICE).await;
             store(&client, "key", data).await.unwrap();
@@ -575,7 +575,7 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
         );
     }
     assert_eq!(
-        model.counts().0,
+        model.object_and_upload_counts().0,
         1,
         "only the inline PUT should have stored an object"
     );
@@ -600,17 +600,17 @@ async fn assert_users_are_isolated(providers: &[Provider]) {
         );
         // A request slot's remote key is invalid on any other connection, even one of the same
         // user.
-        let victim_client = RawClient::log_in(&rdma_server.endpoint(provider), ALICE)
+        let slot_owner = RawClient::log_in(&rdma_server.endpoint(provider), ALICE)
             .await
             .unwrap();
-        let victim_slot = victim_client.welcome.slots[0].remote;
+        let owned_slot = slot_owner.welcome.slots[0].remote;
         for user in [ALICE, BOB] {
             let raw_client = RawClient::log_in(&rdma_server.endpoint(provider), user)
                 .await
                 .unwrap();
             let source = raw_client.frozen_buffer(&[9; 64]).await;
             assert_eq!(
-                raw_client.connection.write(source, victim_slot, None).await,
+                raw_client.connection.write(source, owned_slot, None).await,
                 Err(OperationError::RemoteAccess)
             );
             let raw_client = RawClient::log_in(&rdma_server.endpoint(provider), user)
@@ -623,7 +623,7 @@ async fn assert_users_are_isolated(providers: &[Provider]) {
                     destination,
                     Remote {
                         bytes: 64,
-                        ..victim_slot
+                        ..owned_slot
                     },
                 )
                 .await;
@@ -632,7 +632,7 @@ async fn assert_users_are_isolated(providers: &[Provider]) {
                 "a slot must never be readable"
             );
         }
-        assert!(victim_client.connection.is_connected());
+        assert!(slot_owner.connection.is_connected());
     }
     rdma_server.stop().await;
 }
@@ -644,19 +644,19 @@ async fn users_cannot_access_each_others_objects_or_memory() {
 
 /// Asserts that RDMA WRITEs to a request slot's address with random remote keys are denied. Each
 /// attempt logs in first, because the gateway exposes no memory to a client before its login.
-async fn assert_random_keys_denied(providers: &[Provider], attempt_count: usize) {
+async fn assert_random_remote_keys_denied(providers: &[Provider], attempt_count: usize) {
     let rdma_server = RdmaTestServer::start(model_with_bucket().await, |config| {
         config.max_connections = 400;
     })
     .await;
     for &provider in providers {
-        let domain = rdma_front::open_domain(provider);
+        let domain = rdma_front::open_client_domain(provider);
         let source = {
             let mut buffer = domain.pool().lease(64).await.unwrap();
             buffer.fill(9);
             buffer.freeze()
         };
-        let mut granted_count = 0;
+        let mut not_denied_count = 0;
         for _ in 0..attempt_count {
             let raw_client =
                 RawClient::log_in_with(domain.clone(), &rdma_server.endpoint(provider), ALICE)
@@ -675,7 +675,7 @@ async fn assert_random_keys_denied(providers: &[Provider], attempt_count: usize)
                 bytes: 64,
                 ..slot
             };
-            granted_count += usize::from(
+            not_denied_count += usize::from(
                 raw_client
                     .connection
                     .write(source.clone(), random_remote, None)
@@ -684,26 +684,26 @@ async fn assert_random_keys_denied(providers: &[Provider], attempt_count: usize)
             );
         }
         assert_eq!(
-            granted_count, 0,
+            not_denied_count, 0,
             "{provider}: at least one of {attempt_count} random remote keys gave access to the gateway's memory"
         );
-        println!("{provider}: {attempt_count} random keys, {granted_count} granted access");
+        println!("{provider}: {attempt_count} random keys, {not_denied_count} granted access");
     }
     rdma_server.wait_until_idle().await;
     rdma_server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn random_keys_grant_no_access() {
-    assert_random_keys_denied(&PROVIDERS, 500).await;
+async fn random_remote_keys_grant_no_access() {
+    assert_random_remote_keys_denied(&PROVIDERS, 500).await;
 }
 
 /// This test takes minutes. Run it with `cargo test -p tenfour-gateway --test gateway -- --ignored
 /// hundred`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes minutes"]
-async fn hundred_thousand_random_keys_grant_no_access() {
-    assert_random_keys_denied(&PROVIDERS, 100_000).await;
+async fn hundred_thousand_random_remote_keys_grant_no_access() {
+    assert_random_remote_keys_denied(&PROVIDERS, 100_000).await;
 }
 
 type ConfigChange = fn(&mut tenfour_metadata_client::api::Config);
@@ -848,7 +848,10 @@ async fn assert_granted_memory_zeroed(providers: &[Provider]) {
             .unwrap();
         let filler = raw_client.frozen_buffer(&vec![9; contents.len()]).await;
         let slot_tail = slot
-            .subrange((SLOT_BYTES - contents.len()) as u32, contents.len() as u32)
+            .subrange(
+                (REQUEST_SLOT_BYTES - contents.len()) as u32,
+                contents.len() as u32,
+            )
             .unwrap();
         raw_client
             .connection
@@ -958,7 +961,7 @@ async fn failed_pull_put_replies_only_after_its_rdma_reads_finish() {
 /// first chunk of a PUT, and then waits to be killed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn victim() {
-    let Ok(endpoint) = std::env::var(VICTIM_ENDPOINT_VAR) else {
+    let Ok(endpoint) = std::env::var(CHILD_ENDPOINT_VAR) else {
         return;
     };
     rdma_front::scale_timeouts();
@@ -976,10 +979,10 @@ async fn victim() {
     let source = raw_client
         .frozen_buffer(&vec![5; remote.bytes as usize])
         .await;
-    let written_frame = raw_client.build_frame(&ToGateway::Written { id: 1, chunk });
+    let chunk_written_notice = raw_client.build_frame(&ToGateway::Written { id: 1, chunk });
     raw_client
         .connection
-        .post_write_then_send(source, remote, written_frame.into())
+        .post_write_then_send(source, remote, chunk_written_notice.into())
         .await
         .unwrap()
         .await
@@ -997,7 +1000,7 @@ async fn kill_client_mid_put(rdma_server: &RdmaTestServer, provider: Provider) {
             "--test-threads=1",
         ])
         .env(
-            VICTIM_ENDPOINT_VAR,
+            CHILD_ENDPOINT_VAR,
             rdma_server.endpoint(provider).to_string(),
         )
         .stdout(Stdio::piped())
@@ -1013,7 +1016,7 @@ async fn kill_client_mid_put(rdma_server: &RdmaTestServer, provider: Provider) {
     });
     assert!(
         timeout(
-            rdma_front::scaled(Duration::from_secs(20)),
+            rdma_front::scaled_for_vm(Duration::from_secs(20)),
             progress_watcher
         )
         .await
@@ -1032,7 +1035,7 @@ async fn killed_client_leaks_nothing() {
     for provider in PROVIDERS {
         kill_client_mid_put(&rdma_server, provider).await;
         rdma_server.wait_until_idle().await;
-        assert_eq!(model.counts().0, 0);
+        assert_eq!(model.object_and_upload_counts().0, 0);
     }
     rdma_server.stop().await;
 }
@@ -1082,7 +1085,7 @@ async fn assert_no_memory_leak(providers: &[Provider], connection_count: usize) 
                         request("k", put_operation(b"hello", 5, TransferMode::Inline)),
                         b"hello",
                     );
-                    assert!(bytes.len() < SLOT_BYTES);
+                    assert!(bytes.len() < REQUEST_SLOT_BYTES);
                     let source = raw_client.frozen_buffer(&bytes).await;
                     raw_client
                         .connection
@@ -1144,8 +1147,8 @@ mod verbs {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
-    async fn random_keys_are_denied() {
-        assert_random_keys_denied(&VERBS_PROVIDERS, 500).await;
+    async fn random_remote_keys_are_denied() {
+        assert_random_remote_keys_denied(&VERBS_PROVIDERS, 500).await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

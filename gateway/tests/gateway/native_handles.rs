@@ -26,7 +26,7 @@ const ROOT: (&str, &str) = ("root", "secret");
 const ALICE: (&str, &str) = ("alice", "alice-secret");
 const MIB: usize = 1 << 20;
 /// Provider, whether one-sided reads are requested, and the resulting read mode.
-const MODES: [(Provider, bool, ReadMode); 4] = [
+const READ_MODE_CASES: [(Provider, bool, ReadMode); 4] = [
     (Provider::Shm, true, ReadMode::Mapped),
     (Provider::Tcp, true, ReadMode::RdmaRead),
     (Provider::Shm, false, ReadMode::Request),
@@ -75,7 +75,7 @@ impl Fixture {
         tokio::spawn(http_server.run(std::future::pending()));
         let server = RdmaTestServer::start(gateway.clone(), |config| {
             config.handle_limits = limits;
-            config.handle_counters = gateway.counters().handles.clone();
+            config.handle_counters = gateway.counters().object_handles.clone();
         })
         .await;
         Self {
@@ -86,14 +86,14 @@ impl Fixture {
         }
     }
 
-    async fn store(&self, key: &str, seed: u64, size: usize) -> Vec<u8> {
+    async fn put_pattern(&self, key: &str, seed: u64, size: usize) -> Vec<u8> {
         let content = pattern(seed, size);
         put(&self.gateway, key, content.clone()).await.unwrap();
         content
     }
 
-    fn counter(&self, select: fn(&HandleCounters) -> &AtomicU64) -> u64 {
-        select(&self.gateway.counters().handles).load(Relaxed)
+    fn handle_counter(&self, select: fn(&HandleCounters) -> &AtomicU64) -> u64 {
+        select(&self.gateway.counters().object_handles).load(Relaxed)
     }
 
     /// Waits until the live (not yet released) object data in all stripes totals exactly
@@ -129,7 +129,7 @@ impl Fixture {
 
     async fn open_in_every_mode(&self, user: (&str, &str), key: &str) -> Vec<ObjectHandle> {
         let mut handles = Vec::new();
-        for (provider, is_one_sided, mode) in MODES {
+        for (provider, is_one_sided, mode) in READ_MODE_CASES {
             let client = self.server.client(provider, user).await;
             let handle = open(&client, key, is_one_sided).await;
             assert_eq!(handle.mode(), mode);
@@ -148,7 +148,7 @@ async fn open(client: &Client, key: &str, one_sided: bool) -> ObjectHandle {
     client.open("bucket", key, &options).await.unwrap()
 }
 
-async fn assert_reads(handle: &ObjectHandle, content: &[u8]) {
+async fn assert_handle_reads_content(handle: &ObjectHandle, content: &[u8]) {
     let size = content.len();
     for (offset, length) in [
         (0, size),
@@ -179,12 +179,12 @@ async fn handles_keep_their_version_until_they_are_closed() {
     let mut objects = Vec::new();
     for size in [0, 1, 5000, 11 * MIB + 1] {
         let key = size.to_string();
-        let content = fixture.store(&key, 1, size).await;
+        let content = fixture.put_pattern(&key, 1, size).await;
         objects.push((fixture.open_in_every_mode(ROOT, &key).await, content));
-        fixture.store(&key, 2, size).await;
+        fixture.put_pattern(&key, 2, size).await;
     }
     assert_eq!(
-        fixture.counter(|counters| &counters.loads),
+        fixture.handle_counter(|counters| &counters.loaded_copies),
         4,
         "the gateway should load each version into memory once, however many handles it has"
     );
@@ -195,13 +195,13 @@ async fn handles_keep_their_version_until_they_are_closed() {
     }
     // The newer version of each key has no handles, so its data is released. The older versions
     // stay pinned by their handles.
-    let open_bytes = objects.iter().map(|(_, content)| content.len()).sum();
-    fixture.wait_for_live_bytes(open_bytes).await;
+    let pinned_bytes = objects.iter().map(|(_, content)| content.len()).sum();
+    fixture.wait_for_live_bytes(pinned_bytes).await;
     let lookup_count = || fixture.gateway.counters().lookup.count.load(Relaxed);
     let initial_lookup_count = lookup_count();
     for (handles, content) in &objects {
         for handle in handles {
-            assert_reads(handle, content).await;
+            assert_handle_reads_content(handle, content).await;
         }
     }
     assert_eq!(lookup_count(), initial_lookup_count);
@@ -212,27 +212,30 @@ async fn handles_keep_their_version_until_they_are_closed() {
     assert_eq!(handles[0].mode(), ReadMode::Closed);
     assert_eq!(read_error_code(&handles[0]).await, "NoSuchHandle");
     drop((handles, objects));
-    eventually("the gateway releases the handles and its in-memory copies", || {
-        fixture.counter(|counters| &counters.open_handles) == 0
-            && fixture.counter(|counters| &counters.open_loaded_bytes) == 0
-    })
+    eventually(
+        "the gateway releases the handles and its in-memory copies",
+        || {
+            fixture.handle_counter(|counters| &counters.open_handles) == 0
+                && fixture.handle_counter(|counters| &counters.open_loaded_bytes) == 0
+        },
+    )
     .await;
     fixture.wait_for_live_bytes(0).await;
     assert!(view == content[7..MIB]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn handles_follow_repacked_objects() {
+async fn handles_stay_readable_after_objects_are_repacked() {
     let mut fixture = Fixture::start(HandleLimits::default()).await;
     let mut contents = Vec::new();
     for number in 0..40 {
         contents.push(
             fixture
-                .store(&format!("images/{number:03}"), number, 100 << 10)
+                .put_pattern(&format!("images/{number:03}"), number, 100 << 10)
                 .await,
         );
     }
-    fixture.store("other", 1, 1).await;
+    fixture.put_pattern("other", 1, 1).await;
     let client = fixture.server.client(Provider::Shm, ROOT).await;
     let options = OpenOptions::default();
     let lookup_count = || fixture.gateway.counters().lookup.count.load(Relaxed);
@@ -270,8 +273,8 @@ async fn handles_are_revoked_within_a_second_of_losing_permission() {
     let mut fixture =
         Fixture::start_with_renewal_interval(HandleLimits::default(), Duration::from_mins(10))
             .await;
-    let content = fixture.store("kept", 1, 5000).await;
-    fixture.store("revoked", 2, 5000).await;
+    let content = fixture.put_pattern("kept", 1, 5000).await;
+    fixture.put_pattern("revoked", 2, 5000).await;
     fixture.allow_alice("*", "").await;
     let client = fixture.server.client(Provider::Tcp, ALICE).await;
     let kept_handle = open(&client, "kept", true).await;
@@ -283,9 +286,9 @@ async fn handles_are_revoked_within_a_second_of_losing_permission() {
         assert_eq!(handle.try_view(0..1), None);
         assert_eq!(read_error_code(handle).await, "AccessDenied");
     }
-    assert_eq!(fixture.counter(|counters| &counters.revocations), 5);
+    assert_eq!(fixture.handle_counter(|counters| &counters.revocations), 5);
     assert_eq!(kept_handle.mode(), ReadMode::RdmaRead);
-    assert_reads(&kept_handle, &content).await;
+    assert_handle_reads_content(&kept_handle, &content).await;
 
     // A tag change must also revoke handles, although it leaves the cluster configuration
     // unchanged.
@@ -304,7 +307,7 @@ async fn handles_are_revoked_within_a_second_of_losing_permission() {
     let results = client.open_many("bucket", &keys, &options).await;
     let mut handles: Vec<_> = results.into_iter().map(Result::unwrap).collect();
     handles.push(open(&client, "revoked", true).await);
-    for (provider, is_one_sided, _) in MODES {
+    for (provider, is_one_sided, _) in READ_MODE_CASES {
         let client = fixture.server.client(provider, ALICE).await;
         handles.push(open(&client, "revoked", is_one_sided).await);
     }
@@ -342,28 +345,28 @@ async fn handles_are_revoked_within_a_second_of_losing_permission() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn limits_apply_to_each_user_and_end_with_the_session() {
+async fn handle_limits_are_per_user_and_disconnect_releases_handles() {
     let limits = HandleLimits {
         handles_per_user: 3,
         pinned_bytes_per_user: 3 * MIB as u64,
-        loaded_bytes: 5 * MIB as u64 / 2,
+        one_sided_memory_bytes: 5 * MIB as u64 / 2,
     };
     let fixture = Fixture::start(limits).await;
-    let large_content = fixture.store("large", 1, 2 * MIB).await;
-    let small_content = fixture.store("small", 2, MIB).await;
-    fixture.store("empty", 3, 0).await;
+    let large_content = fixture.put_pattern("large", 1, 2 * MIB).await;
+    let small_content = fixture.put_pattern("small", 2, MIB).await;
+    fixture.put_pattern("empty", 3, 0).await;
     fixture.allow_alice("*", "").await;
     let root = fixture.server.client(Provider::Shm, ROOT).await;
-    let (large, small) = (
+    let (large_handle, small_handle) = (
         open(&root, "large", true).await,
         open(&root, "small", true).await,
     );
     assert_eq!(
-        (large.mode(), small.mode()),
+        (large_handle.mode(), small_handle.mode()),
         (ReadMode::Mapped, ReadMode::Request)
     );
     assert_eq!(
-        small.load().await.unwrap_err().code(),
+        small_handle.load().await.unwrap_err().code(),
         Some("OneSidedUnavailable")
     );
     let options = OpenOptions::default();
@@ -384,48 +387,56 @@ async fn limits_apply_to_each_user_and_end_with_the_session() {
     let alices_handle = open(&alice, "small", true).await;
     assert_eq!(alices_handle.mode(), ReadMode::Mapped);
     eventually("the copy is withdrawn", || {
-        large.mode() == ReadMode::Request
+        large_handle.mode() == ReadMode::Request
     })
     .await;
-    assert_reads(&alices_handle, &small_content).await;
-    assert_eq!(fixture.counter(|counters| &counters.rejected_opens), 2);
-    assert_eq!(fixture.counter(|counters| &counters.declined_loads), 2);
-    assert_eq!(fixture.counter(|counters| &counters.evictions), 1);
+    assert_handle_reads_content(&alices_handle, &small_content).await;
+    assert_eq!(
+        fixture.handle_counter(|counters| &counters.rejected_opens),
+        2
+    );
+    assert_eq!(
+        fixture.handle_counter(|counters| &counters.declined_loads),
+        2
+    );
+    assert_eq!(fixture.handle_counter(|counters| &counters.evictions), 1);
 
     // Once Alice's memory is free, reading root's handle makes the gateway load its copy again.
     alices_handle.close().await;
-    assert_reads(&large, &large_content).await;
-    let reload = async {
-        while large.mode() != ReadMode::Mapped {
-            large.read_at(0, &mut [0; 1]).await.unwrap();
+    assert_handle_reads_content(&large_handle, &large_content).await;
+    let read_until_reloaded = async {
+        while large_handle.mode() != ReadMode::Mapped {
+            large_handle.read_at(0, &mut [0; 1]).await.unwrap();
             sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(Duration::from_secs(60), reload).await.unwrap();
-    assert_reads(&large, &large_content).await;
+    timeout(Duration::from_secs(60), read_until_reloaded)
+        .await
+        .unwrap();
+    assert_handle_reads_content(&large_handle, &large_content).await;
     let _alices_handle = open(&alice, "small", false).await;
 
     root.disconnect().await;
-    let handle_count = || fixture.counter(|counters| &counters.open_handles);
+    let handle_count = || fixture.handle_counter(|counters| &counters.open_handles);
     eventually("root's handles are released", || {
-        handle_count() == 1 && large.mode() == ReadMode::Request
+        handle_count() == 1 && large_handle.mode() == ReadMode::Request
     })
     .await;
-    fixture.store("large", 4, 2 * MIB).await;
-    assert_eq!(read_error_code(&large).await, "StaleHandle");
-    assert_reads(&small, &small_content).await;
+    fixture.put_pattern("large", 4, 2 * MIB).await;
+    assert_eq!(read_error_code(&large_handle).await, "StaleHandle");
+    assert_handle_reads_content(&small_handle, &small_content).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn other_transports_read_the_same_version_by_requests() {
+async fn handles_without_one_sided_reads_never_return_another_version() {
     let fixture = Fixture::start(HandleLimits::default()).await;
-    let content = fixture.store("key", 1, 5000).await;
+    let content = fixture.put_pattern("key", 1, 5000).await;
     let mut config = ClientConfig::new(ROOT.0, ROOT.1);
     config.fallback_http = Some(format!("http://{}", fixture.http_address));
     let handle = open(&Client::connect(config).await.unwrap(), "key", true).await;
     assert_eq!(handle.mode(), ReadMode::Unpinned);
-    assert_reads(&handle, &content).await;
-    fixture.store("key", 2, 5000).await;
+    assert_handle_reads_content(&handle, &content).await;
+    fixture.put_pattern("key", 2, 5000).await;
     assert_eq!(read_error_code(&handle).await, "StaleHandle");
 
     fixture
@@ -435,15 +446,15 @@ async fn other_transports_read_the_same_version_by_requests() {
                 .to_owned(),
         )
         .await;
-    let content = fixture.store("key", 3, 5000).await;
+    let content = fixture.put_pattern("key", 3, 5000).await;
     let client = fixture.server.client(Provider::Tcp, ROOT).await;
     let handle = open(&client, "key", false).await;
     fixture.allow_alice("*", "").await;
     let alice = fixture.server.client(Provider::Tcp, ALICE).await;
     let alices_handle = open(&alice, "key", false).await;
-    fixture.store("key", 4, 5000).await;
+    fixture.put_pattern("key", 4, 5000).await;
     client.disconnect().await;
-    assert_reads(&handle, &content).await;
+    assert_handle_reads_content(&handle, &content).await;
     // Alice may read only current versions.
     alice.disconnect().await;
     assert_eq!(read_error_code(&alices_handle).await, "StaleHandle");
@@ -458,7 +469,7 @@ async fn other_transports_read_the_same_version_by_requests() {
         .unwrap();
     let handle = open(&client, "sse-c", true).await;
     assert_eq!(handle.mode(), ReadMode::Request);
-    assert_reads(&handle, &content).await;
+    assert_handle_reads_content(&handle, &content).await;
 
     // A delete with a handle subresource must be rejected, not treated as a delete of the object.
     for resource in ["bucket?handle=1", "bucket?open"] {

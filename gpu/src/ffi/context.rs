@@ -62,8 +62,8 @@ impl Context {
 
     /// Whether memory that belongs to the given context can be used in this context. Memory from a
     /// CUDA memory pool has a null context, and is always accepted.
-    pub(super) fn matches(&self, context: sys::CUcontext) -> bool {
-        context.is_null() || context == self.context
+    pub(super) fn matches(&self, memory_context: sys::CUcontext) -> bool {
+        memory_context.is_null() || memory_context == self.context
     }
 }
 

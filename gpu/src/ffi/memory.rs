@@ -93,7 +93,7 @@ impl fmt::Debug for PinnedMemory {
 /// keeps the range mapped until then.
 struct HostRegistration {
     module: Arc<Module>,
-    start: usize,
+    base_address: usize,
     _owner: Box<dyn Any + Send + Sync>,
 }
 
@@ -102,7 +102,7 @@ impl Drop for HostRegistration {
         let _ = self.module.make_current();
         // SAFETY: the memory was registered at that address. It is still mapped, because the owner
         // is dropped only afterwards.
-        let _ = unsafe { sys::cuMemHostUnregister(self.start as *mut _) };
+        let _ = unsafe { sys::cuMemHostUnregister(self.base_address as *mut _) };
     }
 }
 
@@ -135,7 +135,7 @@ pub(crate) fn register(
         bytes,
         HostRegistration {
             module: module.clone(),
-            start: start_address,
+            base_address: start_address,
             _owner: owner,
         },
     );
@@ -150,7 +150,7 @@ pub struct DeviceMemory {
     module: Arc<Module>,
     start: u64,
     bytes: usize,
-    should_free: bool,
+    free_on_drop: bool,
 }
 
 impl DeviceMemory {
@@ -165,7 +165,7 @@ impl DeviceMemory {
             module: module.clone(),
             start,
             bytes,
-            should_free: true,
+            free_on_drop: true,
         })
     }
 
@@ -186,7 +186,7 @@ impl DeviceMemory {
                 module: module.clone(),
                 start,
                 bytes,
-                should_free: false,
+                free_on_drop: false,
             })
         })
     }
@@ -205,7 +205,7 @@ impl DeviceMemory {
 
     /// Copies the host bytes `from` to the start of the device memory, and waits for the copy.
     pub fn write(&mut self, from: &[u8]) -> Result<(), DeviceError> {
-        self.check_capacity(from.len())?;
+        self.check_capacity_and_make_current(from.len())?;
         // SAFETY: both ranges stay valid for `from.len()` bytes until the wait below returns, and
         // the wait succeeds only after the copy has completed. After a failure, the driver may
         // still read the caller's memory, which is harmless.
@@ -218,7 +218,7 @@ impl DeviceMemory {
 
     /// Copies the first `bytes` bytes to the host.
     pub fn read(&mut self, bytes: usize) -> Result<Vec<u8>, DeviceError> {
-        self.check_capacity(bytes)?;
+        self.check_capacity_and_make_current(bytes)?;
         let mut destination = PinnedMemory::new(self.module.context(), bytes)?;
         // SAFETY: both ranges are valid for `bytes` bytes; if the wait fails, the destination is
         // leaked.
@@ -302,7 +302,7 @@ impl DeviceMemory {
     /// Starts copying the range `0..bytes` to `bytes..2 * bytes`, without waiting. Used to measure
     /// peak memory bandwidth.
     pub(crate) fn launch_copy(&mut self, bytes: usize) -> Result<(), DeviceError> {
-        self.check_capacity(bytes.saturating_mul(2))?;
+        self.check_capacity_and_make_current(bytes.saturating_mul(2))?;
         // SAFETY: both ranges are within this memory.
         unsafe {
             self.stream
@@ -315,11 +315,11 @@ impl DeviceMemory {
         let result = self.stream.finish(BATCH_TIMEOUT.scaled());
         // Leak the memory after a failure: the device may still be using it, so freeing it would
         // block.
-        self.should_free &= result.is_ok();
+        self.free_on_drop &= result.is_ok();
         result
     }
 
-    fn check_capacity(&self, bytes: usize) -> Result<(), DeviceError> {
+    fn check_capacity_and_make_current(&self, bytes: usize) -> Result<(), DeviceError> {
         if bytes > self.bytes {
             return Err(DeviceError::Memory {
                 stripes: 1,
@@ -333,7 +333,7 @@ impl DeviceMemory {
 
 impl Drop for DeviceMemory {
     fn drop(&mut self) {
-        if self.should_free {
+        if self.free_on_drop {
             let _ = self.module.make_current();
             // SAFETY: allocated in `new`; the driver waits for any work that still uses it.
             let _ = unsafe { result::free_sync(self.start) };

@@ -23,7 +23,7 @@ const ERASURE_KERNELS: KernelSource = KernelSource {
 pub struct Module {
     loaded_module: LoadedModule,
     functions: [sys::CUfunction; Kernel::ALL.len()],
-    name: String,
+    device_name: String,
 }
 
 // SAFETY: driver handles may be used from any thread.
@@ -47,13 +47,13 @@ impl Module {
         Ok(Arc::new(Self {
             loaded_module,
             functions,
-            name,
+            device_name: name,
         }))
     }
 
     /// The device's name.
     pub(crate) fn name(&self) -> &str {
-        &self.name
+        &self.device_name
     }
 
     /// Returns the context that the kernels are loaded in.
@@ -149,7 +149,7 @@ impl Stream {
         work: &Work,
         stripes: &[Stripe],
     ) -> Result<(), DeviceError> {
-        let plan = work.plan_parameter();
+        let plan_parameter_words = work.plan_parameter();
         let function = module.functions[work.kernel as usize];
         for Launch {
             block_count,
@@ -158,8 +158,11 @@ impl Stream {
         } in split_into_launches(stripes)
         {
             let batch = (&raw const *batch).cast_mut().cast::<c_void>();
-            let mut all_parameters = [batch, plan.as_ptr().cast_mut().cast::<c_void>()];
-            let parameters = if plan.is_empty() {
+            let mut all_parameters = [
+                batch,
+                plan_parameter_words.as_ptr().cast_mut().cast::<c_void>(),
+            ];
+            let parameters = if plan_parameter_words.is_empty() {
                 &mut all_parameters[..1]
             } else {
                 &mut all_parameters[..]

@@ -26,12 +26,17 @@ pub(crate) struct HostKernels([HostKernel; Kernel::ALL.len()]);
 /// Returns the kernels, which are compiled on first use. Returns `None` if there is no compiler.
 pub(crate) fn host_kernels() -> Option<HostKernels> {
     static HOST_KERNELS: OnceLock<Option<HostKernels>> = OnceLock::new();
-    *HOST_KERNELS.get_or_init(|| compile("src/kernel/on_host.cpp", "code.so").map(load_kernels))
+    *HOST_KERNELS.get_or_init(|| {
+        compile_shared_library("src/kernel/on_host.cpp", "code.so").map(load_kernels)
+    })
 }
 
 /// Compiles a source file of this crate into a shared library in a temporary directory. Returns
 /// `None` without a compiler.
-pub(crate) fn compile(source_file: &str, library_name: &str) -> Option<tempfile::TempDir> {
+pub(crate) fn compile_shared_library(
+    source_file: &str,
+    library_name: &str,
+) -> Option<tempfile::TempDir> {
     let dir = tempfile::tempdir().unwrap();
     let source_path = Path::new(env!("CARGO_MANIFEST_DIR")).join(source_file);
     let preferred_compiler = std::env::var("CXX").ok();
@@ -102,25 +107,25 @@ impl HostDevice {
 #[derive(Debug)]
 pub(crate) struct HostSlot {
     pub(crate) memory: Vec<u8>,
-    outputs: std::ops::Range<usize>,
+    output_range: std::ops::Range<usize>,
 }
 
 impl HostSlot {
     pub(crate) fn new() -> Self {
         Self {
             memory: vec![0; TOTAL_SHARDS * SHARD_BYTES_MAX],
-            outputs: 0..0,
+            output_range: 0..0,
         }
     }
 
     /// Sets the output range for the next job.
-    pub(crate) fn prepare(&mut self, work: &Work, shard_bytes: usize) {
+    pub(crate) fn set_output_range(&mut self, work: &Work, shard_bytes: usize) {
         let start = DATA_SHARDS * shard_bytes;
-        self.outputs = start..start + work.output_indices().len() * shard_bytes;
+        self.output_range = start..start + work.output_indices().len() * shard_bytes;
     }
 
     pub(crate) fn outputs_mut(&mut self) -> &mut [u8] {
-        &mut self.memory[self.outputs.clone()]
+        &mut self.memory[self.output_range.clone()]
     }
 }
 
@@ -130,7 +135,7 @@ impl Slot for HostSlot {
     }
 
     fn outputs(&self) -> &[u8] {
-        &self.memory[self.outputs.clone()]
+        &self.memory[self.output_range.clone()]
     }
 }
 
@@ -158,11 +163,11 @@ impl Device for HostDevice {
                     .all(|input| matches!(input, InputLocation::Staged)),
                 "the host device supports only staged inputs"
             );
-            job.slot.prepare(&job.work, job.shard_bytes);
+            job.slot.set_output_range(&job.work, job.shard_bytes);
             slot_addresses.push(job.slot.memory.as_mut_ptr().expose_provenance() as u64);
         }
         for (work, stripes) in group_by_work(jobs, |job_index, _| slot_addresses[job_index]) {
-            let plan = work.plan_parameter();
+            let plan_parameter_words = work.plan_parameter();
             for Launch {
                 block_count,
                 stripes,
@@ -177,7 +182,7 @@ impl Device for HostDevice {
                         block_count,
                         stripes,
                         (&raw const *batch).cast(),
-                        plan.as_ptr().cast(),
+                        plan_parameter_words.as_ptr().cast(),
                     );
                 };
             }

@@ -25,7 +25,7 @@ use super::DriverResultExt;
 use super::probe::driver_is_present;
 use super::worker::DeviceWorker;
 use crate::device::{DeviceError, call_with_timeout, catch_driver_panic};
-use crate::digest::{SUBTREE_BYTES, digest, subtree_count};
+use crate::digest::{SUBTREE_BYTES, finish_digest, subtree_count};
 use crate::selector::STARTUP_TIMEOUT;
 
 /// Polling interval while waiting for an application's stream, which may have seconds of work
@@ -133,7 +133,7 @@ impl CudaDevices {
             result::init().with_call_name("cuInit")?;
             Ok(locate_range(address, bytes))
         })??;
-        let worker = self.worker(pointer_info.ordinal)?;
+        let worker = self.get_or_create_worker(pointer_info.owning_device_ordinal)?;
         let region = CudaRegion {
             worker,
             info: pointer_info,
@@ -143,7 +143,7 @@ impl CudaDevices {
         Ok(region)
     }
 
-    fn worker(&self, ordinal: i32) -> Result<Arc<DeviceWorker>, DeviceError> {
+    fn get_or_create_worker(&self, ordinal: i32) -> Result<Arc<DeviceWorker>, DeviceError> {
         let mut workers = self.workers.lock();
         if let Some((_, worker)) = workers
             .iter()
@@ -196,7 +196,8 @@ impl CudaRegion {
 
     /// Copies the region's bytes, starting at `offset`, into the host buffer `into`.
     pub fn read(&self, offset: usize, into: &mut [u8]) -> Result<(), PointerError> {
-        let source_address = self.range_address(offset..offset.saturating_add(into.len()))?;
+        let source_address =
+            self.checked_range_address(offset..offset.saturating_add(into.len()))?;
         // SAFETY: the range is within the region, whose owner keeps it allocated.
         Ok(catch_driver_panic(|| unsafe {
             self.worker.read(source_address, into)
@@ -208,7 +209,8 @@ impl CudaRegion {
         if !self.is_writable() {
             return Err(PointerError::ReadOnly(self.address()));
         }
-        let destination_address = self.range_address(offset..offset.saturating_add(from.len()))?;
+        let destination_address =
+            self.checked_range_address(offset..offset.saturating_add(from.len()))?;
         // SAFETY: the range is within the region, whose owner keeps it allocated.
         let result = catch_driver_panic(|| unsafe { self.worker.write(destination_address, from) });
         if matches!(result, Err(DeviceError::Hung(_))) {
@@ -278,23 +280,23 @@ impl CudaRegion {
     /// Computes the BLAKE3 hash of a byte range of the region, on the device. The range's device
     /// address must be a multiple of 16.
     pub fn blake3(&self, range: Range<usize>) -> Result<[u8; 32], PointerError> {
-        let source_address = self.range_address(range.clone())?;
+        let source_address = self.checked_range_address(range.clone())?;
         let device_subtree_count = subtree_count(range.len());
         // SAFETY: the range is within the region, whose owner keeps it allocated.
         let chaining_values = catch_driver_panic(|| unsafe {
             self.worker
-                .chaining_values(source_address, device_subtree_count)
+                .hash_subtrees(source_address, device_subtree_count)
         })?;
         let mut last_subtree = vec![0; range.len() - device_subtree_count * SUBTREE_BYTES];
         self.read(
             range.start + device_subtree_count * SUBTREE_BYTES,
             &mut last_subtree,
         )?;
-        Ok(digest(chaining_values, &last_subtree))
+        Ok(finish_digest(chaining_values, &last_subtree))
     }
 
     /// Checks that `range` is within the region, and returns its address.
-    fn range_address(&self, range: Range<usize>) -> Result<u64, PointerError> {
+    fn checked_range_address(&self, range: Range<usize>) -> Result<u64, PointerError> {
         let (address, region_bytes) = (self.address(), self.bytes() as u64);
         if range.start > range.end || range.end > self.bytes() {
             return Err(PointerError::TooLong {
@@ -341,12 +343,12 @@ impl fmt::Debug for CudaRegion {
 /// The driver's attributes of an address.
 #[derive(Clone, Copy)]
 struct PointerInfo {
-    ordinal: i32,
+    owning_device_ordinal: i32,
     is_managed: bool,
     /// Handle of the context that owns the memory, or zero for memory from a CUDA memory pool.
     context: usize,
     /// End address (exclusive) of the allocation or mapping that contains the queried address.
-    end: u64,
+    mapping_end_address: u64,
 }
 
 /// Looks up an address range with the driver. Fails unless the whole range lies in the memory of a
@@ -356,15 +358,15 @@ fn locate_range(address: u64, bytes: usize) -> Result<PointerInfo, PointerError>
         .checked_add(bytes as u64)
         .ok_or(PointerError::Unknown(address))?;
     let first_mapping = query_pointer(address)?;
-    let mut mapped_end = first_mapping.end;
+    let mut mapped_end = first_mapping.mapping_end_address;
     // A range may span several mappings, provided that they are contiguous and on the same device.
     while mapped_end < end_address {
         match query_pointer(mapped_end) {
             Ok(next_mapping)
-                if next_mapping.ordinal == first_mapping.ordinal
-                    && next_mapping.end > mapped_end =>
+                if next_mapping.owning_device_ordinal == first_mapping.owning_device_ordinal
+                    && next_mapping.mapping_end_address > mapped_end =>
             {
-                mapped_end = next_mapping.end;
+                mapped_end = next_mapping.mapping_end_address;
             }
             _ => {
                 return Err(PointerError::TooLong {
@@ -425,10 +427,10 @@ fn query_pointer(address: u64) -> Result<PointerInfo, PointerError> {
         memory_type == sys::CUmemorytype::CU_MEMORYTYPE_DEVICE as u32 || is_managed != 0;
     match status.result() {
         Ok(()) if is_device_memory && ordinal >= 0 && end_address > address => Ok(PointerInfo {
-            ordinal,
+            owning_device_ordinal: ordinal,
             is_managed: is_managed != 0,
             context: context as usize,
-            end: end_address,
+            mapping_end_address: end_address,
         }),
         Ok(()) if memory_type == sys::CUmemorytype::CU_MEMORYTYPE_HOST as u32 => {
             Err(PointerError::Host(address))

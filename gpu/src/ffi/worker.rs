@@ -66,7 +66,7 @@ unsafe impl Sync for DigestKernels {}
 
 /// Device memory for chaining values.
 struct ChainingValueBuffer {
-    start: u64,
+    start_address: u64,
     context: Arc<Context>,
 }
 
@@ -80,7 +80,7 @@ impl ChainingValueBuffer {
         // SAFETY: a context is current.
         let start = unsafe { result::malloc_sync(bytes) }.with_call_name("cuMemAlloc")?;
         Ok(Self {
-            start,
+            start_address: start,
             context: context.clone(),
         })
     }
@@ -92,7 +92,7 @@ impl Drop for ChainingValueBuffer {
             return;
         };
         // SAFETY: allocated in `new`; the stream has finished using it.
-        let _ = unsafe { result::free_sync(self.start) };
+        let _ = unsafe { result::free_sync(self.start_address) };
     }
 }
 
@@ -105,7 +105,7 @@ struct Lane {
 
 impl Lane {
     /// Waits for all launched work.
-    fn finish(&self) -> Result<(), DeviceError> {
+    fn wait_for_completion(&self) -> Result<(), DeviceError> {
         self.stream.record_event()?;
         let started_at = Instant::now();
         while !self.stream.is_done()? {
@@ -159,7 +159,7 @@ impl DeviceWorker {
                         chunk.len(),
                     )?;
                 };
-                lane.finish()?;
+                lane.wait_for_completion()?;
                 chunk.copy_from_slice(&lane.staging[..chunk.len()]);
             }
             Ok(())
@@ -187,7 +187,7 @@ impl DeviceWorker {
                         chunk.len(),
                     )?;
                 };
-                lane.finish()?;
+                lane.wait_for_completion()?;
             }
             Ok(())
         })
@@ -195,7 +195,7 @@ impl DeviceWorker {
 
     /// Fails if the hash kernels cannot be loaded.
     pub(super) fn check_hash_kernels(&self) -> Result<(), DeviceError> {
-        self.kernels().map(drop)
+        self.get_or_load_kernels().map(drop)
     }
 
     /// Returns the chaining values of `subtree_count` whole subtrees. `input_address` must be a
@@ -203,7 +203,7 @@ impl DeviceWorker {
     ///
     /// # Safety
     /// `input_address` must point to `subtree_count * SUBTREE_BYTES` bytes of device memory.
-    pub(super) unsafe fn chaining_values(
+    pub(super) unsafe fn hash_subtrees(
         &self,
         input_address: u64,
         subtree_count: usize,
@@ -211,14 +211,14 @@ impl DeviceWorker {
         if subtree_count == 0 {
             return Ok(Vec::new());
         }
-        let kernels = self.kernels()?;
+        let kernels = self.get_or_load_kernels()?;
         self.with_lane(|lane| {
             let scratch_address = match &mut lane.chaining_value_buffer {
-                Some(buffer) => buffer.start,
+                Some(buffer) => buffer.start_address,
                 unallocated_buffer => {
                     unallocated_buffer
                         .insert(ChainingValueBuffer::new(&self.context)?)
-                        .start
+                        .start_address
                 }
             };
             let mut chaining_values = Vec::with_capacity(subtree_count);
@@ -244,14 +244,14 @@ impl DeviceWorker {
                         bytes,
                     )?;
                 };
-                lane.finish()?;
+                lane.wait_for_completion()?;
                 chaining_values.extend(lane.staging[..bytes].as_chunks::<CHAINING_VALUE_BYTES>().0);
             }
             Ok(chaining_values)
         })
     }
 
-    fn kernels(&self) -> Result<&DigestKernels, DeviceError> {
+    fn get_or_load_kernels(&self) -> Result<&DigestKernels, DeviceError> {
         let load_kernels = || {
             let _context_guard = self.context.enter_scoped()?;
             let module = LoadedModule::new(&self.context, &DIGEST_KERNELS)?;
@@ -287,7 +287,8 @@ impl DeviceWorker {
             },
         };
         let result = work(&mut lane);
-        if result.is_ok() || (!matches!(result, Err(DeviceError::Hung(_))) && lane.finish().is_ok())
+        if result.is_ok()
+            || (!matches!(result, Err(DeviceError::Hung(_))) && lane.wait_for_completion().is_ok())
         {
             self.idle_lanes.lock().push(lane);
         } else {

@@ -1,7 +1,7 @@
 //! Runs the bundled hash kernels in the PTX interpreter.
 
 use super::ptx::{Program, VectorMemory};
-use crate::digest::{SUBTREE_BYTES, SUBTREE_LEVELS, digest};
+use crate::digest::{SUBTREE_BYTES, SUBTREE_LEVELS, finish_digest};
 use crate::work::THREADS_PER_BLOCK;
 use blake3::hazmat::HasherExt as _;
 
@@ -19,9 +19,12 @@ impl VectorMemory for SimulatedMemory {
     }
 }
 
-fn run_tree_level(program: &Program, level: [u64; 4], memory: &mut SimulatedMemory) {
-    let tree_level_bytes: Vec<u8> = level.into_iter().flat_map(u64::to_le_bytes).collect();
-    let block_count = level[3].div_ceil(u64::from(THREADS_PER_BLOCK)) as u32;
+fn run_tree_level(program: &Program, tree_level_fields: [u64; 4], memory: &mut SimulatedMemory) {
+    let tree_level_bytes: Vec<u8> = tree_level_fields
+        .into_iter()
+        .flat_map(u64::to_le_bytes)
+        .collect();
+    let block_count = tree_level_fields[3].div_ceil(u64::from(THREADS_PER_BLOCK)) as u32;
     program.run_grid((block_count, 1), &[&tree_level_bytes, &[]], memory);
 }
 
@@ -71,7 +74,7 @@ fn ptx_chaining_values_match_blake3() {
     let offset = (current_buffer - BASE_ADDRESS) as usize;
     chaining_values.push(memory.0[offset..offset + 32].try_into().unwrap());
     assert_eq!(
-        digest(chaining_values, &bytes[2 * SUBTREE_BYTES..]),
+        finish_digest(chaining_values, &bytes[2 * SUBTREE_BYTES..]),
         *blake3::hash(&bytes).as_bytes()
     );
 }

@@ -10,13 +10,13 @@ use crate::work::Work;
 /// Runs stripes as one batch, and verifies the output.
 fn check_batch(
     device: &mut impl Device<Slot = HostSlot>,
-    slots: &mut Vec<HostSlot>,
+    free_slots: &mut Vec<HostSlot>,
     batch: &[(Work, &Shards)],
 ) {
     let mut jobs: Vec<Job<HostSlot>> = batch
         .iter()
         .map(|(work, shards)| {
-            let mut slot = slots
+            let mut slot = free_slots
                 .pop()
                 .unwrap_or_else(|| device.allocate_slot().unwrap());
             let shard_bytes = shards[0].len();
@@ -55,7 +55,7 @@ fn check_batch(
             job.slot.outputs().len(),
             work.output_indices().len() * job.shard_bytes
         );
-        slots.push(job.slot);
+        free_slots.push(job.slot);
     }
 }
 
@@ -147,7 +147,7 @@ fn host_kernels_handle_many_shard_lengths() {
 /// Tests a batch that has stripes of many sizes, and more stripes than fit in one launch.
 fn check_large_batch(mut device: impl Device<Slot = HostSlot>) {
     let stripes: Vec<Shards> = (1..=27)
-        .map(|number| random_stripe(number * 320, number as u64))
+        .map(|stripe_number| random_stripe(stripe_number * 320, stripe_number as u64))
         .collect();
     let is_present = std::array::from_fn(|shard| shard != 2 && shard != 12);
     let work_items = [

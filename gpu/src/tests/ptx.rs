@@ -22,7 +22,7 @@ const SECOND_PARAMETER_ADDRESS: u64 = 1 << 16;
 #[derive(Debug, Clone, Copy)]
 enum Operand {
     Register(usize),
-    Value(u64),
+    Immediate(u64),
     /// The address `[register + offset]`.
     Memory(usize, i64),
 }
@@ -30,7 +30,7 @@ enum Operand {
 #[derive(Debug)]
 struct Instruction {
     /// Predicate register. If present, the instruction runs only when that register is nonzero.
-    guard: Option<usize>,
+    predicate_register: Option<usize>,
     opcode: &'static str,
     operands: Vec<Operand>,
 }
@@ -54,8 +54,8 @@ pub(super) trait VectorMemory {
 }
 
 impl Program {
-    pub(super) fn parse(ptx: &'static str, kernel: &str) -> Self {
-        let entry_prefix = format!(".visible .entry {kernel}(");
+    pub(super) fn parse(ptx: &'static str, kernel_name: &str) -> Self {
+        let entry_prefix = format!(".visible .entry {kernel_name}(");
         let (_, text) = ptx.split_once(&entry_prefix).unwrap();
         let (signature, body) = text.split_once("{\n").unwrap();
         let (body, _) = body.split_once("\n}").unwrap();
@@ -77,18 +77,19 @@ impl Program {
         let mut pc = 0;
         for line in lines().filter(|line| !line.starts_with('.')) {
             match line.strip_suffix(':') {
-                Some(label) => drop(operands_by_name.insert(label, Operand::Value(pc))),
+                Some(label) => drop(operands_by_name.insert(label, Operand::Immediate(pc))),
                 None => pc += 1,
             }
         }
         let parse_parameter = |name: &str| {
             let parameter_index: u64 = name
-                .strip_prefix(kernel)?
+                .strip_prefix(kernel_name)?
                 .strip_prefix("_param_")?
                 .parse()
                 .ok()?;
-            (parameter_index < parameter_count)
-                .then_some(Operand::Value(parameter_index * SECOND_PARAMETER_ADDRESS))
+            (parameter_index < parameter_count).then_some(Operand::Immediate(
+                parameter_index * SECOND_PARAMETER_ADDRESS,
+            ))
         };
         let mut register_count = 3;
         let mut parse_operand = |text: &'static str| {
@@ -99,12 +100,12 @@ impl Program {
                 .strip_prefix("0x")
                 .map(|digits| u64::from_str_radix(digits, 16).unwrap())
             {
-                return Operand::Value(value);
+                return Operand::Immediate(value);
             }
             if let Some(value) = text
                 .parse::<i64>()
                 .ok()
-                .map(|value| Operand::Value(value as u64))
+                .map(|value| Operand::Immediate(value as u64))
                 .or(parse_parameter(text))
             {
                 return value;
@@ -129,11 +130,11 @@ impl Program {
                 operand => panic!("invalid guard {operand:?}"),
             });
             let (opcode, rest) = line.split_once([' ', '\t']).unwrap_or((line, ""));
-            let words = rest
+            let operand_tokens = rest
                 .split(',')
                 .map(|word| word.trim_matches(['{', '}', ' ', '\t']))
                 .filter(|word| !word.is_empty());
-            let operands = words
+            let operands = operand_tokens
                 .map(|word| {
                     match word
                         .strip_prefix('[')
@@ -144,8 +145,8 @@ impl Program {
                             let offset = offset.parse().unwrap();
                             match parse_operand(base) {
                                 Operand::Register(base) => Operand::Memory(base, offset),
-                                Operand::Value(value) => {
-                                    Operand::Value(value.wrapping_add_signed(offset))
+                                Operand::Immediate(value) => {
+                                    Operand::Immediate(value.wrapping_add_signed(offset))
                                 }
                                 operand => {
                                     panic!("invalid address {address} with base {operand:?}")
@@ -157,7 +158,7 @@ impl Program {
                 })
                 .collect();
             instructions.push(Instruction {
-                guard,
+                predicate_register: guard,
                 opcode,
                 operands,
             });
@@ -199,7 +200,7 @@ impl Program {
     ) {
         let mut pc = 0;
         while let Some(Instruction {
-            guard,
+            predicate_register: guard,
             opcode,
             operands,
         }) = self.instructions.get(pc)
@@ -210,7 +211,7 @@ impl Program {
             }
             let operand_u64 = |operand_index: usize| match operands[operand_index] {
                 Operand::Register(register) => registers[register],
-                Operand::Value(value) => value,
+                Operand::Immediate(value) => value,
                 Operand::Memory(base, offset) => registers[base].wrapping_add_signed(offset),
             };
             let operand_u32 = |operand_index: usize| operand_u64(operand_index) as u32;
@@ -270,10 +271,12 @@ impl Program {
                     continue;
                 }
                 "st.global.cs.v4.u32" | "st.global.v4.u32" => {
-                    let words: Vec<u8> = (1..=4)
+                    let stored_bytes: Vec<u8> = (1..=4)
                         .flat_map(|operand_index| operand_u32(operand_index).to_le_bytes())
                         .collect();
-                    memory.vector_at(operand_u64(0)).copy_from_slice(&words);
+                    memory
+                        .vector_at(operand_u64(0))
+                        .copy_from_slice(&stored_bytes);
                     continue;
                 }
                 unknown_opcode => panic!("unknown instruction {unknown_opcode}"),
@@ -317,12 +320,12 @@ fn read_parameter<const BYTES: usize>(parameters: &[&[u8]; 2], address: u64) -> 
 
 impl VectorMemory for [Job<HostSlot>] {
     fn vector_at(&mut self, address: u64) -> &mut [u8; 16] {
-        let (slot, offset) = (
+        let (job_position, offset) = (
             address / SLOT_ADDRESS_STRIDE - 1,
             (address % SLOT_ADDRESS_STRIDE) as usize,
         );
         assert!(offset.is_multiple_of(16), "unaligned vector at {offset}");
-        (&mut self[slot as usize].slot.memory[offset..offset + 16])
+        (&mut self[job_position as usize].slot.memory[offset..offset + 16])
             .try_into()
             .unwrap()
     }
@@ -355,12 +358,12 @@ impl Device for PtxDevice {
 
     fn launch(&mut self, _lane: usize, jobs: &mut [Job<HostSlot>]) -> Result<(), DeviceError> {
         jobs.iter_mut()
-            .for_each(|job| job.slot.prepare(&job.work, job.shard_bytes));
+            .for_each(|job| job.slot.set_output_range(&job.work, job.shard_bytes));
         for (work, stripes) in group_by_work(jobs, |job_index, _| {
             (job_index as u64 + 1) * SLOT_ADDRESS_STRIDE
         }) {
             let program = &self.0[work.kernel as usize];
-            let plan: Vec<u8> = work
+            let plan_parameter_bytes: Vec<u8> = work
                 .plan_parameter()
                 .iter()
                 .flat_map(|word| word.to_le_bytes())
@@ -371,7 +374,11 @@ impl Device for PtxDevice {
                 batch,
             } in split_into_launches(&stripes)
             {
-                program.run_grid((block_count, stripes), &[&batch.bytes(), &plan], jobs);
+                program.run_grid(
+                    (block_count, stripes),
+                    &[&batch.bytes(), &plan_parameter_bytes],
+                    jobs,
+                );
             }
         }
         Ok(())

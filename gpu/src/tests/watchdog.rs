@@ -201,7 +201,7 @@ fn wait_until(condition: impl Fn() -> bool) {
     }
 }
 
-fn load(counter: &std::sync::atomic::AtomicU64) -> u64 {
+fn counter_value(counter: &std::sync::atomic::AtomicU64) -> u64 {
     counter.load(Ordering::Relaxed)
 }
 
@@ -227,7 +227,10 @@ fn healthy_device_is_used() {
     }
     assert_eq!(codec.engine().failure(), None);
     assert_eq!(
-        (load(&counters.stripes), load(&counters.cpu_fallbacks)),
+        (
+            counter_value(&counters.stripes),
+            counter_value(&counters.cpu_fallbacks)
+        ),
         (72, 0)
     );
 }
@@ -278,7 +281,7 @@ fn device_faults_are_invisible_to_callers() {
                 "{fault:?}: {failure}"
             );
             assert!(
-                (1..=4).contains(&load(&counters.cpu_fallbacks)),
+                (1..=4).contains(&counter_value(&counters.cpu_fallbacks)),
                 "{fault:?}"
             );
             // The device stays disabled even if it would work again.
@@ -286,10 +289,12 @@ fn device_faults_are_invisible_to_callers() {
             check_encode(&codec, &shards).unwrap();
             check_rebuild(&codec, &shards, &[0, 5]);
             assert!(
-                load(&counters.stripes) <= initial_successes + 3,
+                counter_value(&counters.stripes) <= initial_successes + 3,
                 "{fault:?}"
             );
-            assert!(!codec.engine().has_free_slot() && load(&counters.declined_stripes) >= 2);
+            assert!(
+                !codec.engine().has_free_slot() && counter_value(&counters.declined_stripes) >= 2
+            );
         }
     }
     drop(std::panic::take_hook());
@@ -317,13 +322,13 @@ fn stripes_are_batched_only_when_all_lanes_are_busy() {
         wait_until(|| !engine.has_free_slot());
         // This stripe is encoded on the CPU, since the device holds all slots.
         check_encode(&codec, &shards).unwrap();
-        assert_eq!(load(&counters.declined_stripes), 1);
+        assert_eq!(counter_value(&counters.declined_stripes), 1);
         // Give the threads that hold slots time to submit their jobs.
         thread::sleep(Duration::from_millis(100));
         fault_switch.set(Fault::None);
     });
     assert_eq!(
-        (engine.batch_count(), load(&counters.stripes)),
+        (engine.batch_count(), counter_value(&counters.stripes)),
         (lane_count + 1, SLOT_COUNT as u64)
     );
     assert_eq!(engine.failure(), None);
@@ -390,7 +395,7 @@ fn invalid_arguments_fail_as_on_the_cpu() {
         .unwrap();
     assert!(buffer == oversized_shards[4]);
     assert_eq!(
-        (load(&counters.stripes), codec.engine().failure()),
+        (counter_value(&counters.stripes), codec.engine().failure()),
         (0, None)
     );
 }
@@ -405,7 +410,10 @@ fn selection_follows_measured_costs() {
     let shards = random_stripe(8192, 6);
     check_encode(&selector, &shards).unwrap();
     assert_eq!(
-        (load(&counters.stripes), load(&counters.cpu_stripes)),
+        (
+            counter_value(&counters.stripes),
+            counter_value(&counters.cpu_stripes)
+        ),
         (0, 1),
         "the CPU must be used until costs have been measured"
     );
@@ -427,7 +435,10 @@ fn selection_follows_measured_costs() {
     check_encode(&selector, &random_stripe(4096, 6)).unwrap();
     check_rebuild(&selector, &shards, &[2]);
     assert_eq!(
-        (load(&counters.stripes), load(&counters.cpu_stripes)),
+        (
+            counter_value(&counters.stripes),
+            counter_value(&counters.cpu_stripes)
+        ),
         (1, 3)
     );
     fault_switch.set(Fault::LaunchFails);
@@ -435,9 +446,9 @@ fn selection_follows_measured_costs() {
     check_encode(&selector, &shards).unwrap();
     assert_eq!(
         (
-            load(&counters.stripes),
-            load(&counters.cpu_fallbacks),
-            load(&counters.cpu_stripes)
+            counter_value(&counters.stripes),
+            counter_value(&counters.cpu_fallbacks),
+            counter_value(&counters.cpu_stripes)
         ),
         (1, 1, 4)
     );
@@ -466,7 +477,7 @@ fn selector_compares_cpu_time_when_all_cores_are_encoding() {
         }]));
         check_encode(&selector, &random_stripe(8192, 6)).unwrap();
         assert_eq!(
-            load(&counters.stripes),
+            counter_value(&counters.stripes),
             expected_device_stripes,
             "wrong number of offloaded stripes with {processor_count} processors"
         );
@@ -499,7 +510,7 @@ fn stripe_in_flight_survives_sigstop() {
         );
     });
     assert_eq!(
-        (codec.engine().failure(), load(&counters.stripes)),
+        (codec.engine().failure(), counter_value(&counters.stripes)),
         (None, 1)
     );
 }
@@ -536,7 +547,7 @@ fn cpu_and_device_are_both_measured() {
             && cost.cpu > Duration::ZERO
             && cost.device > Duration::ZERO)
     );
-    assert!(load(&counters.stripes) >= 50 && codec.engine().failure().is_none());
+    assert!(counter_value(&counters.stripes) >= 50 && codec.engine().failure().is_none());
     let mut buffers = vec![vec![1; measure::MEASURED_STRIPE_BYTES_MAX]; 2];
     let mut buffers: Vec<&mut [u8]> = buffers.iter_mut().map(|memory| &mut memory[..]).collect();
     let gb_per_s = measure::measure_encode_throughput(

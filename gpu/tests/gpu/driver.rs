@@ -133,9 +133,9 @@ mod with_configured_mock_driver {
         gpu.register(pages, start_address, 4096).unwrap();
         let codec = gpu.codec();
         gpu.release();
-        let release_marker = PathBuf::from(std::env::var_os("TENFOUR_TEST_RELEASED").unwrap());
+        let release_marker_file = PathBuf::from(std::env::var_os("TENFOUR_TEST_RELEASED").unwrap());
         let started_at = Instant::now();
-        while !release_marker.exists() {
+        while !release_marker_file.exists() {
             assert!(
                 started_at.elapsed() < Duration::from_secs(120),
                 "the CUDA context was not released within 120 s"
@@ -210,7 +210,7 @@ fn runs_against_mock_driver() {
     let Some(dir) = compile_mock_driver() else {
         return;
     };
-    let release_marker = dir.path().join("released");
+    let release_marker_file = dir.path().join("released");
     for (test_filter, env_var, expected_passes) in [
         ("without_a_gpu::", ("TENFOUR_TEST_HANGS", "never"), 5),
         (
@@ -235,7 +235,10 @@ fn runs_against_mock_driver() {
         ),
         (
             "release_frees_all_resources",
-            ("TENFOUR_TEST_RELEASED", release_marker.to_str().unwrap()),
+            (
+                "TENFOUR_TEST_RELEASED",
+                release_marker_file.to_str().unwrap(),
+            ),
             1,
         ),
     ] {

@@ -49,7 +49,11 @@ fn check_encode(gpu: &Gpu, shards: &Shards) {
             Some(&mut checksums),
         )
         .unwrap();
-    assert!(parity[..] == shards[10..], "wrong parity for shards of {} bytes", shards[0].len());
+    assert!(
+        parity[..] == shards[10..],
+        "wrong parity for shards of {} bytes",
+        shards[0].len()
+    );
     assert!(
         checksums
             .iter()

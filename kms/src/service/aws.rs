@@ -249,7 +249,7 @@ fn parse_response<'a>(
     let error_type = error_body["__type"].as_str().unwrap_or_default();
     // Some implementations prefix the error type with a service name.
     Err(match error_type.rsplit('#').next().unwrap_or_default() {
-        "AccessDeniedException" | "AccessDenied" => KeyError::Denied(message.to_owned()),
+        "AccessDeniedException" | "AccessDenied" => KeyError::DeniedByService(message.to_owned()),
         "NotFoundException" | "InvalidArnException" => KeyError::NoSuchKey(key_id.to_owned()),
         "DisabledException" | "KMSInvalidStateException" => KeyError::Disabled(key_id.to_owned()),
         "InvalidCiphertextException" | "IncorrectKeyException" => KeyError::Damaged,
@@ -266,13 +266,13 @@ mod tests {
 
     #[test]
     fn credentials_parse_in_both_formats() {
-        let short_form =
+        let tenfour_format_credentials =
             Credentials::parse("access_key = \"AK\"\nsecret_key = \"a=b\"\n", None).unwrap();
         assert_eq!(
             (
-                short_form.access_key,
-                short_form.secret_key,
-                short_form.session_token
+                tenfour_format_credentials.access_key,
+                tenfour_format_credentials.secret_key,
+                tenfour_format_credentials.session_token
             ),
             ("AK", "a=b", None)
         );

@@ -8,7 +8,7 @@ use hyper::{HeaderMap, Method, Request, StatusCode, Uri};
 use parking_lot::Mutex;
 use std::path::Path;
 use std::time::{Duration, Instant};
-use tenfour_outbound::http_client::{HttpClient, Options, RequestError};
+use tenfour_outbound::http_client::{HttpClient, HttpClientOptions, RequestError};
 use tenfour_outbound::tls_client::TlsClientError;
 use tenfour_types::Scaled as _;
 use thiserror::Error;
@@ -92,9 +92,9 @@ impl Client {
         if !url.parse().is_ok_and(|uri| is_http_url(&uri)) {
             return Err(ClientError::Url(url));
         }
-        let http_client = HttpClient::new(Options {
+        let http_client = HttpClient::new(HttpClientOptions {
             ca_file,
-            ..Options::default()
+            ..HttpClientOptions::default()
         })?;
         Ok(Self {
             url,

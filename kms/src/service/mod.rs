@@ -30,7 +30,7 @@ use tenfour_encryption::{DataKey, WrappingKey};
 use tenfour_types::Scaled as _;
 use thiserror::Error;
 use ttl_cache::{TtlCache, digest};
-use vault::Vault;
+use vault::VaultTransit;
 use zeroize::Zeroizing;
 
 /// The wildcard entry in `ServiceConfig::keys`. It matches any key that is not in the keyring and
@@ -42,7 +42,7 @@ pub const WILDCARD_KEY: &str = "*";
 pub struct ServiceConfig {
     /// An `http://` or `https://` URL.
     pub url: String,
-    pub engine: EngineConfig,
+    pub engine: ServiceApiConfig,
     /// The names by which requests refer to this service's keys. `*` matches any key that is not in
     /// the keyring and that no service lists by name.
     pub keys: Vec<String>,
@@ -58,7 +58,7 @@ pub struct ServiceConfig {
 
 /// The API of a key service, and its credentials.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum EngineConfig {
+pub enum ServiceApiConfig {
     /// The transit engine of HashiCorp Vault or OpenBao.
     Vault {
         /// The engine's mount path, such as `transit`.
@@ -87,7 +87,7 @@ pub enum ServiceConfigError {
     Client(#[from] ClientError),
     /// The mount is not a valid URL path, or the namespace is not a valid HTTP header value.
     #[error("kms: invalid `mount` or `namespace` for {0:?}")]
-    InvalidMount(String),
+    InvalidMountOrNamespace(String),
     #[error(
         "kms: the key service {0:?} has no keys; list the `keys`, or use \"*\" for all keys not listed elsewhere"
     )]
@@ -107,15 +107,15 @@ struct GeneratedKey {
     wrapped_key: Vec<u8>,
 }
 
-enum Engine {
-    Vault(Vault),
+enum ServiceApi {
+    Vault(VaultTransit),
     Aws(AwsKms),
 }
 
 struct Service {
     keys: Vec<String>,
     default_key: Option<String>,
-    engine: Engine,
+    engine: ServiceApi,
     client: Client,
     /// Plaintext of generated keys, looked up by their wrapped form and associated data.
     unwrapped_keys: TtlCache<DataKey>,
@@ -189,7 +189,7 @@ impl Services {
             .find(|service| service.keys.iter().any(|key| key == WILDCARD_KEY))?;
         // AWS KMS accepts ARNs, including those of other accounts, so keep the full key name
         // instead of extracting the id.
-        let id = if matches!(service.engine, Engine::Aws(_)) {
+        let id = if matches!(service.engine, ServiceApi::Aws(_)) {
             key_name
         } else {
             key_id
@@ -246,21 +246,21 @@ impl Services {
 impl Service {
     fn new(config: &ServiceConfig) -> Result<Self, ServiceConfigError> {
         let engine = match &config.engine {
-            EngineConfig::Vault {
+            ServiceApiConfig::Vault {
                 mount,
                 namespace,
                 token_file,
             } => {
-                let vault = Vault::new(mount, namespace.as_deref(), token_file);
-                Engine::Vault(
-                    vault.ok_or_else(|| ServiceConfigError::InvalidMount(config.url.clone()))?,
-                )
+                let vault = VaultTransit::new(mount, namespace.as_deref(), token_file);
+                ServiceApi::Vault(vault.ok_or_else(|| {
+                    ServiceConfigError::InvalidMountOrNamespace(config.url.clone())
+                })?)
             }
-            EngineConfig::Aws {
+            ServiceApiConfig::Aws {
                 region,
                 credentials_file,
                 profile,
-            } => Engine::Aws(AwsKms::new(region, credentials_file, profile.clone())),
+            } => ServiceApi::Aws(AwsKms::new(region, credentials_file, profile.clone())),
         };
         Ok(Self {
             keys: config.keys.clone(),
@@ -284,11 +284,11 @@ impl ServiceKey<'_> {
         client_context: Option<&str>,
         uses_bucket_key: bool,
     ) -> Result<Vec<u8>, KeyError> {
-        let cache_key = digest(&[self.id.as_bytes(), associated_data]);
-        let cached_key = uses_bucket_key
-            .then(|| self.service.bucket_keys.get(&cache_key))
+        let bucket_key_digest = digest(&[self.id.as_bytes(), associated_data]);
+        let cached_bucket_key = uses_bucket_key
+            .then(|| self.service.bucket_keys.get(&bucket_key_digest))
             .flatten();
-        let generated_key = match cached_key {
+        let generated_key = match cached_bucket_key {
             Some(generated_key) => generated_key,
             None => {
                 let generated_key = self.generate(associated_data, client_context).await?;
@@ -299,7 +299,7 @@ impl ServiceKey<'_> {
                 if uses_bucket_key {
                     self.service
                         .bucket_keys
-                        .put(cache_key, generated_key.clone());
+                        .put(bucket_key_digest, generated_key.clone());
                 }
                 generated_key
             }
@@ -321,14 +321,16 @@ impl ServiceKey<'_> {
         let (wrapped_data_key, wrapped_generated_key) = payload
             .split_at_checked(WRAPPED_KEY_BYTES)
             .ok_or(KeyError::Damaged)?;
-        let cache_key = digest(&[wrapped_generated_key, associated_data]);
-        let generated_key = match self.service.unwrapped_keys.get(&cache_key) {
+        let wrapped_key_digest = digest(&[wrapped_generated_key, associated_data]);
+        let generated_key = match self.service.unwrapped_keys.get(&wrapped_key_digest) {
             Some(key) => key,
             None => {
                 let key = self
                     .decrypt(wrapped_generated_key, associated_data, client_context)
                     .await?;
-                self.service.unwrapped_keys.put(cache_key, key.clone());
+                self.service
+                    .unwrapped_keys
+                    .put(wrapped_key_digest, key.clone());
                 key
             }
         };
@@ -344,12 +346,12 @@ impl ServiceKey<'_> {
     ) -> Result<GeneratedKey, KeyError> {
         let client = &self.service.client;
         match &self.service.engine {
-            Engine::Vault(vault) => {
+            ServiceApi::Vault(vault) => {
                 vault
                     .generate_data_key(client, self.id, associated_data)
                     .await
             }
-            Engine::Aws(aws) => aws.generate_data_key(client, self.id, client_context).await,
+            ServiceApi::Aws(aws) => aws.generate_data_key(client, self.id, client_context).await,
         }
     }
 
@@ -361,12 +363,12 @@ impl ServiceKey<'_> {
     ) -> Result<DataKey, KeyError> {
         let client = &self.service.client;
         match &self.service.engine {
-            Engine::Vault(vault) => {
+            ServiceApi::Vault(vault) => {
                 vault
                     .decrypt(client, self.id, wrapped_key, associated_data)
                     .await
             }
-            Engine::Aws(aws) => {
+            ServiceApi::Aws(aws) => {
                 aws.decrypt(client, self.id, wrapped_key, client_context)
                     .await
             }

@@ -35,7 +35,7 @@ const REGION: &str = "eu-test-1";
 struct MockKeyService {
     wrapping_key: WrappingKey,
     /// The valid Vault token. If `None`, Vault requests get a 503.
-    token: Mutex<Option<String>>,
+    valid_vault_token: Mutex<Option<String>>,
     /// The Vault path or AWS operation of each request received.
     requests: Mutex<Vec<String>>,
 }
@@ -48,24 +48,27 @@ impl MockKeyService {
         );
         Arc::new(Self {
             wrapping_key,
-            token,
+            valid_vault_token: token,
             requests: Mutex::default(),
         })
     }
 
-    async fn listen(self: &Arc<Self>) -> String {
+    async fn start_server(self: &Arc<Self>) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let mock = self.clone();
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                tokio::spawn(mock.clone().serve(stream));
+                tokio::spawn(mock.clone().serve_stream(stream));
             }
         });
         url
     }
 
-    async fn serve<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(self: Arc<Self>, stream: S) {
+    async fn serve_stream<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
+        self: Arc<Self>,
+        stream: S,
+    ) {
         let service = service_fn(move |request: Request<Incoming>| {
             let mock = self.clone();
             async move {
@@ -95,7 +98,7 @@ impl MockKeyService {
     }
 
     /// Generates a data key. Returns its Base64-encoded plaintext and its wrapped form.
-    fn generate(&self, context: &str) -> (String, Vec<u8>) {
+    fn generate_and_wrap_key(&self, context: &str) -> (String, Vec<u8>) {
         let key = DataKey::random();
         (
             STANDARD.encode(key.bytes()),
@@ -114,7 +117,7 @@ impl MockKeyService {
     fn handle_vault(&self, path: &str, token: &str, body: &Value) -> (StatusCode, Value) {
         self.requests.lock().push(path.to_owned());
         let error_response = |status, reason: &str| (status, json!({ "errors": [reason] }));
-        match &*self.token.lock() {
+        match &*self.valid_vault_token.lock() {
             None => return error_response(StatusCode::SERVICE_UNAVAILABLE, "Vault is sealed"),
             Some(valid_token) if valid_token != token => {
                 return error_response(StatusCode::FORBIDDEN, "permission denied");
@@ -124,7 +127,7 @@ impl MockKeyService {
         let context = body["context"].as_str().unwrap();
         let data = match path.strip_prefix("/v1/transit/") {
             Some("datakey/plaintext/orders") => {
-                let (plaintext, wrapped_key) = self.generate(context);
+                let (plaintext, wrapped_key) = self.generate_and_wrap_key(context);
                 json!({ "plaintext": plaintext, "ciphertext": format!("vault:v1:{}", STANDARD.encode(wrapped_key)) })
             }
             Some("decrypt/orders") => {
@@ -176,7 +179,7 @@ impl MockKeyService {
             (_, Some("foreign")) => return error_response("AccessDeniedException"),
             (_, Some("missing")) => return error_response("com.amazonaws.kms#NotFoundException"),
             ("GenerateDataKey", Some(_)) => {
-                let (plaintext, wrapped_key) = self.generate(&context);
+                let (plaintext, wrapped_key) = self.generate_and_wrap_key(&context);
                 json!({ "Plaintext": plaintext, "CiphertextBlob": STANDARD.encode(wrapped_key) })
             }
             (_, Some(_)) => {
@@ -194,7 +197,7 @@ impl MockKeyService {
 }
 
 fn vault_config(url: &str, token_file: &Path) -> ServiceConfig {
-    let engine = EngineConfig::Vault {
+    let engine = ServiceApiConfig::Vault {
         mount: "transit".into(),
         namespace: None,
         token_file: token_file.to_owned(),
@@ -257,7 +260,7 @@ fn write_secret_file(dir: &Path, text: &str) -> PathBuf {
 async fn vault_wraps_data_keys_and_gateway_caches_them() {
     let (mock_service, dir) = (MockKeyService::new("t1"), tempfile::tempdir().unwrap());
     let config = vault_config(
-        &mock_service.listen().await,
+        &mock_service.start_server().await,
         &write_secret_file(dir.path(), "t1\n"),
     );
     let key_manager = new_key_manager(&config);
@@ -321,11 +324,11 @@ async fn vault_wraps_data_keys_and_gateway_caches_them() {
 async fn bucket_key_needs_one_request_for_many_objects() {
     let (mock_service, dir) = (MockKeyService::new("t"), tempfile::tempdir().unwrap());
     let key_manager = new_key_manager(&vault_config(
-        &mock_service.listen().await,
+        &mock_service.start_server().await,
         &write_secret_file(dir.path(), "t"),
     ));
     let bucket_key_request = kms_request("orders", None, true);
-    let (first, second) = (
+    let (first_object, second_object) = (
         generate_key(&key_manager, &bucket_key_request)
             .await
             .unwrap(),
@@ -334,7 +337,7 @@ async fn bucket_key_needs_one_request_for_many_objects() {
             .unwrap(),
     );
     assert_ne!(
-        first.0, second.0,
+        first_object.0, second_object.0,
         "each object should have its own data key"
     );
     assert_eq!(mock_service.requests.lock().len(), 1);
@@ -351,10 +354,13 @@ async fn bucket_key_needs_one_request_for_many_objects() {
 async fn renewed_token_is_reloaded_and_outage_fails_fast() {
     let (mock_service, dir) = (MockKeyService::new("t1"), tempfile::tempdir().unwrap());
     let token_file = write_secret_file(dir.path(), "t1");
-    let key_manager = new_key_manager(&vault_config(&mock_service.listen().await, &token_file));
+    let key_manager = new_key_manager(&vault_config(
+        &mock_service.start_server().await,
+        &token_file,
+    ));
     let request = kms_request("orders", None, false);
     let (key, encryption) = generate_key(&key_manager, &request).await.unwrap();
-    *mock_service.token.lock() = Some("t2".into());
+    *mock_service.valid_vault_token.lock() = Some("t2".into());
     let error_text = generate_key(&key_manager, &request)
         .await
         .unwrap_err()
@@ -366,8 +372,8 @@ async fn renewed_token_is_reloaded_and_outage_fails_fast() {
     fs::write(&token_file, "t2").unwrap();
     generate_key(&key_manager, &request).await.unwrap();
 
-    *mock_service.token.lock() = None;
-    let initial_request_count = mock_service.requests.lock().len();
+    *mock_service.valid_vault_token.lock() = None;
+    let requests_before_outage = mock_service.requests.lock().len();
     let error = generate_key(&key_manager, &request).await.unwrap_err();
     assert!(
         matches!(&error, KeyError::Unavailable(reason) if reason.contains("503")),
@@ -375,7 +381,7 @@ async fn renewed_token_is_reloaded_and_outage_fails_fast() {
     );
     assert_eq!(
         mock_service.requests.lock().len(),
-        initial_request_count + 3
+        requests_before_outage + 3
     );
     assert_eq!(
         generate_key(&key_manager, &request).await.unwrap_err(),
@@ -383,7 +389,7 @@ async fn renewed_token_is_reloaded_and_outage_fails_fast() {
     );
     assert_eq!(
         mock_service.requests.lock().len(),
-        initial_request_count + 3,
+        requests_before_outage + 3,
         "no request should be sent during the cooldown"
     );
     assert_eq!(
@@ -391,7 +397,7 @@ async fn renewed_token_is_reloaded_and_outage_fails_fast() {
         key,
         "a cached key should not need the service"
     );
-    *mock_service.token.lock() = Some("t2".into());
+    *mock_service.valid_vault_token.lock() = Some("t2".into());
     tokio::time::sleep(Duration::from_millis(1100)).await;
     generate_key(&key_manager, &request).await.unwrap();
 }
@@ -422,13 +428,13 @@ async fn aws_kms_requests_are_signed_and_errors_classified() {
     let credentials_file =
         write_secret_file(dir.path(), "access_key = \"AK\"\nsecret_key = \"s\"\n");
     let config = ServiceConfig {
-        engine: EngineConfig::Aws {
+        engine: ServiceApiConfig::Aws {
             region: REGION.into(),
             credentials_file,
             profile: None,
         },
         keys: vec!["*".into()],
-        ..vault_config(&mock_service.listen().await, Path::new(""))
+        ..vault_config(&mock_service.start_server().await, Path::new(""))
     };
     let key_manager = new_key_manager(&config);
     let arn = "arn:aws:kms:eu-test-1:111122223333:key/1234";
@@ -460,7 +466,7 @@ async fn aws_kms_requests_are_signed_and_errors_classified() {
     );
     assert!(matches!(
         generation_error("foreign").await,
-        KeyError::Denied(_)
+        KeyError::DeniedByService(_)
     ));
     assert_eq!(
         generation_error("missing").await,
@@ -478,7 +484,7 @@ async fn default_key_is_used_when_none_is_named() {
     let config = ServiceConfig {
         default_key: Some("orders".into()),
         ..vault_config(
-            &mock_service.listen().await,
+            &mock_service.start_server().await,
             &write_secret_file(dir.path(), "t"),
         )
     };
@@ -514,21 +520,21 @@ async fn service_certificate_is_verified() {
     let CertifiedKey { cert, signing_key } =
         generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     let private_key = PrivateKeyDer::try_from(signing_key.serialize_der()).unwrap();
-    let config = ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
+    let tls_config = ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
         .with_safe_default_protocol_versions()
         .and_then(|builder| {
             builder
                 .with_no_client_auth()
                 .with_single_cert(vec![cert.der().clone()], private_key)
         });
-    let acceptor = TlsAcceptor::from(Arc::new(config.unwrap()));
+    let acceptor = TlsAcceptor::from(Arc::new(tls_config.unwrap()));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("https://{}", listener.local_addr().unwrap());
-    let listener_mock = mock_service.clone();
+    let mock_for_accept_loop = mock_service.clone();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             if let Ok(stream) = acceptor.accept(stream).await {
-                tokio::spawn(listener_mock.clone().serve(stream));
+                tokio::spawn(mock_for_accept_loop.clone().serve_stream(stream));
             }
         }
     });

@@ -35,7 +35,7 @@ impl<V: Clone> TtlCache<V> {
 
     /// Inserts an entry. If the cache is full, first evicts the expired entries. If it is still
     /// full, evicts an arbitrary entry.
-    pub fn put(&self, key: Digest, value: V) {
+    pub fn put(&self, entry_digest: Digest, value: V) {
         if self.ttl.is_zero() {
             return;
         }
@@ -49,7 +49,7 @@ impl<V: Clone> TtlCache<V> {
         {
             entries.remove(&key_to_evict);
         }
-        entries.insert(key, (Instant::now() + self.ttl, value));
+        entries.insert(entry_digest, (Instant::now() + self.ttl, value));
     }
 
     /// Removes expired entries.

@@ -16,8 +16,8 @@ use std::path::Path;
 use tenfour_encryption::DataKey;
 
 /// The settings for sending requests to one mounted transit engine.
-pub struct Vault {
-    mount: String,
+pub struct VaultTransit {
+    mount_path: String,
     namespace: Option<HeaderValue>,
     token_file: SecretFile,
 }
@@ -38,8 +38,8 @@ struct TransitData<'a> {
     ciphertext: Cow<'a, str>,
 }
 
-impl Vault {
-    /// Returns `None` if `mount` is not a valid URL path, or `namespace` is not a valid HTTP header
+impl VaultTransit {
+    /// Returns `None` if `mount_path` is not a valid URL path, or `namespace` is not a valid HTTP header
     /// value.
     pub fn new(mount: &str, namespace: Option<&str>, token_file: &Path) -> Option<Self> {
         let mount = mount.trim_matches('/');
@@ -49,7 +49,7 @@ impl Vault {
             .filter(|uri| uri.query().is_none() && !mount.is_empty())?;
         let namespace = namespace.map(HeaderValue::from_str).transpose().ok()?;
         Some(Self {
-            mount: mount.to_owned(),
+            mount_path: mount.to_owned(),
             namespace,
             token_file: SecretFile::new(token_file),
         })
@@ -65,7 +65,7 @@ impl Vault {
     ) -> Result<GeneratedKey, KeyError> {
         let body = json!({ "bits": 256, "context": STANDARD.encode(context) });
         let response = self
-            .call(client, "datakey/plaintext", key_name, &body.to_string())
+            .send_request(client, "datakey/plaintext", key_name, &body.to_string())
             .await?;
         let data = self.parse_response(&response, key_name)?;
         Ok(GeneratedKey {
@@ -85,7 +85,7 @@ impl Vault {
         let ciphertext = std::str::from_utf8(wrapped_key).map_err(|_| KeyError::Damaged)?;
         let body = json!({ "ciphertext": ciphertext, "context": STANDARD.encode(context) });
         let response = self
-            .call(client, "decrypt", key_name, &body.to_string())
+            .send_request(client, "decrypt", key_name, &body.to_string())
             .await?;
         parse_key(&decode_base64(
             &self.parse_response(&response, key_name)?.plaintext,
@@ -93,7 +93,7 @@ impl Vault {
     }
 
     /// Sends a request. On a 403, retries once if the token file now holds a different token.
-    async fn call(
+    async fn send_request(
         &self,
         client: &Client,
         operation: &str,
@@ -108,11 +108,11 @@ impl Vault {
         {
             return Err(KeyError::NoSuchKey(key_name.to_owned()));
         }
-        let path = format!("/v1/{}/{operation}/{key_name}", self.mount);
+        let path = format!("/v1/{}/{operation}/{key_name}", self.mount_path);
         let build_request = |token: &SecretText| {
             Ok(ServiceRequest {
                 path: path.clone(),
-                headers: self.headers(token)?,
+                headers: self.request_headers(token)?,
                 body: body.to_owned().into(),
             })
         };
@@ -126,7 +126,7 @@ impl Vault {
         Ok(response)
     }
 
-    fn headers(&self, token: &SecretText) -> Result<HeaderMap, KeyError> {
+    fn request_headers(&self, token: &SecretText) -> Result<HeaderMap, KeyError> {
         let invalid_token_error = |_| {
             KeyError::Unavailable(
                 "the Vault token contains characters that are not allowed in an HTTP header"
@@ -182,11 +182,11 @@ impl Vault {
             // Exclude a 403 for an invalid or expired token. That failure is temporary, because the
             // token can be renewed, so the last arm maps it to `Unavailable`.
             StatusCode::FORBIDDEN if !errors_contain("invalid token") => {
-                KeyError::Denied(format!("{}: {}", response.status, error_text.trim()))
+                KeyError::DeniedByService(format!("{}: {}", response.status, error_text.trim()))
             }
             StatusCode::NOT_FOUND => KeyError::Unavailable(format!(
                 "Vault has no secrets engine mounted at {:?}",
-                self.mount
+                self.mount_path
             )),
             status => KeyError::Unavailable(format!(
                 "the key service responded with {status}: {}",

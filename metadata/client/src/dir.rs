@@ -19,7 +19,7 @@ pub fn add_path_context(dir: &Path) -> impl FnOnce(io::Error) -> io::Error + use
 ///
 /// Existing ancestors are synced too, up to the root of the file system, because the process that
 /// created them may have crashed before syncing them.
-pub fn create(dir: &Path) -> io::Result<()> {
+pub fn create_durably(dir: &Path) -> io::Result<()> {
     fs::create_dir_all(dir).map_err(add_path_context(dir))?;
     let mut child_dir = dir.canonicalize().map_err(add_path_context(dir))?;
     let device = child_dir

@@ -68,7 +68,7 @@ impl CatchUpTracker {
     /// `replication_progress` holds each replica's matched log id (empty on followers), and
     /// `last_index` is the last index of the local log. Replicas that need entries below
     /// `oldest_retained_index` are no longer tracked, and need another snapshot.
-    pub(super) fn min_matched(
+    pub(super) fn retain_log_after_index(
         &self,
         replication_progress: &BTreeMap<u64, Option<LogId>>,
         last_index: u64,
@@ -117,18 +117,18 @@ impl CatchUpTracker {
 }
 
 /// Tracks how far back the Raft log can be retained without exceeding the size limit. The result is
-/// only as precise as the size samples that `record` adds.
+/// only as precise as the size samples that `add_size_sample` adds.
 #[derive(Default)]
 pub(super) struct LogRetention {
     /// Samples of (last log index, total bytes appended so far), oldest first.
-    checkpoints: VecDeque<(u64, u64)>,
+    size_samples: VecDeque<(u64, u64)>,
     oldest_index: u64,
 }
 
 impl LogRetention {
     /// Adds a size sample for the current end of the log.
-    pub(super) fn record(&mut self, last_index: u64, appended_bytes: u64) {
-        self.checkpoints.push_back((last_index, appended_bytes));
+    pub(super) fn add_size_sample(&mut self, last_index: u64, appended_bytes: u64) {
+        self.size_samples.push_back((last_index, appended_bytes));
     }
 
     /// Returns the oldest log index that can be retained, given that the retained entries may
@@ -139,11 +139,11 @@ impl LogRetention {
         free_disk_bytes: u64,
     ) -> u64 {
         let max_retained_bytes = free_disk_bytes.min(RETAINED_BYTES_MAX);
-        while let Some((last_index, bytes_at_checkpoint)) = self.checkpoints.front()
+        while let Some((last_index, bytes_at_checkpoint)) = self.size_samples.front()
             && appended_bytes - bytes_at_checkpoint > max_retained_bytes
         {
             self.oldest_index = *last_index;
-            self.checkpoints.pop_front();
+            self.size_samples.pop_front();
         }
         self.oldest_index
     }
@@ -166,7 +166,7 @@ mod tests {
     fn log_is_retained_until_replica_catches_up() {
         let tracker = CatchUpTracker::default();
         let min_matched = |index, last_index| {
-            tracker.min_matched(
+            tracker.retain_log_after_index(
                 &matched_log_ids(&[(3, index)]),
                 last_index,
                 0,
@@ -192,7 +192,7 @@ mod tests {
         tracker.start_tracking(3, 300_000);
         assert_eq!(min_matched(90_000, 300_000), Some(300_000));
         assert_eq!(
-            tracker.min_matched(&BTreeMap::new(), 300_000, 0, Instant::now()),
+            tracker.retain_log_after_index(&BTreeMap::new(), 300_000, 0, Instant::now()),
             None,
             "another replica is the leader"
         );
@@ -209,7 +209,7 @@ mod tests {
         tracker.start_tracking(5, 7_000);
         let min_matched = |indexes: [u64; 3], oldest_retained_index, now| {
             let progress = matched_log_ids(&[(3, indexes[0]), (4, indexes[1]), (5, indexes[2])]);
-            tracker.min_matched(&progress, 90_000, oldest_retained_index, now)
+            tracker.retain_log_after_index(&progress, 90_000, oldest_retained_index, now)
         };
         assert_eq!(
             min_matched([10, 10, 10], 0, start + hour),
@@ -235,7 +235,8 @@ mod tests {
     #[test]
     fn log_is_retained_briefly_after_interrupted_snapshot() {
         let (tracker, start) = (CatchUpTracker::default(), Instant::now());
-        let min_matched = |now| tracker.min_matched(&matched_log_ids(&[(3, 10)]), 90_000, 0, now);
+        let min_matched =
+            |now| tracker.retain_log_after_index(&matched_log_ids(&[(3, 10)]), 90_000, 0, now);
         tracker.start_tracking(3, 5_000);
         tracker.mark_interrupted(3, start);
         tracker.mark_interrupted(3, start + RESUME_TIMEOUT.scaled());
@@ -253,7 +254,8 @@ mod tests {
     #[test]
     fn log_retention_is_limited_by_free_space() {
         let mut retention = LogRetention::default();
-        (1..=10).for_each(|checkpoint| retention.record(checkpoint * 100, checkpoint * 1_000));
+        (1..=10)
+            .for_each(|checkpoint| retention.add_size_sample(checkpoint * 100, checkpoint * 1_000));
         assert_eq!(retention.oldest_retained_index(10_000, 20_000), 0);
         assert_eq!(
             retention.oldest_retained_index(10_000, 4_000),
@@ -266,8 +268,8 @@ mod tests {
             1_000,
             "a replica that has the last checkpoint needs no older entries"
         );
-        retention.record(1_100, 12_500 + RETAINED_BYTES_MAX);
-        retention.record(1_200, 12_501 + RETAINED_BYTES_MAX);
+        retention.add_size_sample(1_100, 12_500 + RETAINED_BYTES_MAX);
+        retention.add_size_sample(1_200, 12_501 + RETAINED_BYTES_MAX);
         assert_eq!(
             retention.oldest_retained_index(12_501 + 2 * RETAINED_BYTES_MAX, u64::MAX),
             1_100

@@ -89,7 +89,7 @@ pub(super) async fn run_elections(
         if !matches!(server_state, ServerState::Follower | ServerState::Candidate) {
             continue;
         }
-        let leader_silence = liveness.leader_silence();
+        let leader_silence = liveness.time_since_leader_heartbeat();
         if leader_silence.is_some_and(|silence| !liveness.is_election_due(silence)) {
             continue;
         }
@@ -100,13 +100,13 @@ pub(super) async fn run_elections(
         let Ok(last_heard_at) = raft.with_raft_state(RaftState::vote_last_modified).await else {
             return;
         };
-        let openraft_silence = last_heard_at
+        let time_since_openraft_heard_leader = last_heard_at
             .map(|last_heard_at| last_heard_at.elapsed())
             .unwrap_or_default();
         let is_election_due = match leader_silence {
-            Some(_) => liveness.is_election_due(openraft_silence),
-            None if has_leader => openraft_silence > 2 * election_timeout,
-            None => was_blocked || openraft_silence > election_timeout,
+            Some(_) => liveness.is_election_due(time_since_openraft_heard_leader),
+            None if has_leader => time_since_openraft_heard_leader > 2 * election_timeout,
+            None => was_blocked || time_since_openraft_heard_leader > election_timeout,
         };
         if is_election_due && raft.trigger().elect().await.is_err() {
             return;

@@ -62,7 +62,7 @@ pub(crate) enum GroupError {
 
 pub(crate) struct GroupConfig {
     pub(crate) group: MetaGroupId,
-    pub(crate) replica: u64,
+    pub(crate) local_replica_id: u64,
     pub(crate) timing: RaftTiming,
     pub(crate) log_retained_entries: u64,
     /// Size limit of the log archive, which keeps purged entries for lagging replicas. All groups
@@ -100,7 +100,7 @@ impl Group {
     pub(crate) async fn start(config: GroupConfig) -> Result<Self, GroupError> {
         let GroupConfig {
             group,
-            replica,
+            local_replica_id: replica,
             timing,
             log_retained_entries,
             log_archive_bytes,
@@ -208,7 +208,7 @@ impl Group {
     }
 
     /// Like [`Group::commit`], but waits for the outcome and returns it.
-    pub(crate) async fn commit_local(&self, envelope: Bytes) -> CommandOutcome {
+    pub(crate) async fn commit_and_wait(&self, envelope: Bytes) -> CommandOutcome {
         let (sender, outcome_receiver) = oneshot::channel();
         self.commit(envelope, ReplyTo::Local(sender));
         outcome_receiver
@@ -258,7 +258,7 @@ impl Group {
         &self,
         request: VoteRequest<u64>,
     ) -> Result<VoteResponse<u64>, GroupError> {
-        if let Some(rejection) = self.liveness.lease_rejection() {
+        if let Some(rejection) = self.liveness.deny_vote_during_leader_lease() {
             return Ok(rejection);
         }
         // Peers query each other's last log id by sending a vote request with the default (lowest)
@@ -279,7 +279,7 @@ impl Group {
     }
 
     /// Handles a leader's entries or heartbeat.
-    pub(crate) async fn append(
+    pub(crate) async fn handle_append_entries(
         &self,
         request: AppendEntriesRequest<TypeConfig>,
     ) -> Result<AppendEntriesResponse<u64>, GroupError> {
@@ -287,10 +287,12 @@ impl Group {
             let error = GroupError::Diverged {
                 applied: applied_log_id.index,
             };
-            self.network.supervisor.fail(error.to_string());
+            self.network.supervisor.record_failure(error.to_string());
             return Err(error);
         }
-        self.network.vote_guard.record_commit(request.leader_commit);
+        self.network
+            .vote_guard
+            .record_leader_commit(request.leader_commit);
         self.raft
             .append_entries(request)
             .await
@@ -415,7 +417,7 @@ impl Group {
             ) = (applied_index, appended_bytes);
             last_checkpoint
                 .retention
-                .record(applied_index, appended_bytes);
+                .add_size_sample(applied_index, appended_bytes);
         }
         self.purge_log(appended_bytes, &mut last_checkpoint, needed_index)
             .await;
@@ -440,7 +442,7 @@ impl Group {
             let oldest_retained_index = last_checkpoint
                 .retention
                 .oldest_retained_index(appended_bytes, self.log.free_disk_bytes());
-            let min_matched_index = self.network.catch_up_tracker.min_matched(
+            let min_matched_index = self.network.catch_up_tracker.retain_log_after_index(
                 replication_progress,
                 last_index,
                 oldest_retained_index,
@@ -451,12 +453,12 @@ impl Group {
             // them in the log: the file of sled, which stores the log, never shrinks once it has
             // grown. The archive must also contain a replica's last matched entry, whose id is sent
             // as `prev_log_id`.
-            let unarchived_matched_index =
+            let matched_index_not_covered_by_archive =
                 min_matched_index.filter(|min_matched| !self.archive.covers(*min_matched));
             (
                 index_or_zero(metrics.purged),
                 index_or_zero(metrics.snapshot).saturating_sub(self.log_retained_entries),
-                unarchived_matched_index,
+                matched_index_not_covered_by_archive,
             )
         };
         let purge_up_to_index = purge_up_to_index

@@ -10,7 +10,7 @@ use crate::raft::tables::{APPLIED_KEY, MEMBERSHIP_KEY, Tables, read_raft_row};
 use crate::raft_types::{
     Entry, LogId, Replies, SnapshotMeta, SnapshotStream, StorageError, StoredMembership, TypeConfig,
 };
-use crate::state::init_index;
+use crate::state::init_object_group_tables;
 use crate::store::GroupArchive;
 use crate::table::{Overlay, Table, TableError, digest};
 use openraft::storage::RaftStateMachine;
@@ -30,7 +30,7 @@ pub(crate) struct StateMachine {
     /// Where an incoming snapshot is stored while it is being received.
     incoming_snapshot_path: PathBuf,
     /// The index of the last applied entry.
-    applied: Arc<watch::Sender<u64>>,
+    applied_index_sender: Arc<watch::Sender<u64>>,
     /// Keeps applied entries for lagging replicas after the log is purged.
     archive: Option<GroupArchive>,
 }
@@ -46,7 +46,7 @@ impl StateMachine {
         {
             let changes = tables.read(|table| {
                 let mut overlay = Overlay::new(table);
-                init_index(&mut overlay, group)?;
+                init_object_group_tables(&mut overlay, group)?;
                 Ok(overlay.into_changes())
             })?;
             tables.commit(changes)?;
@@ -61,7 +61,7 @@ impl StateMachine {
             group,
             tables: Arc::new(tables),
             incoming_snapshot_path,
-            applied: Arc::new(applied),
+            applied_index_sender: Arc::new(applied),
             archive: None,
         })
     }
@@ -109,7 +109,7 @@ impl StateMachine {
 
     /// Subscribes to the index of the last applied entry.
     pub(crate) fn subscribe_applied(&self) -> watch::Receiver<u64> {
-        self.applied.subscribe()
+        self.applied_index_sender.subscribe()
     }
 
     /// Returns the id of the last applied entry. Blocks.
@@ -130,7 +130,7 @@ impl StateMachine {
 
     /// Creates the file for an incoming snapshot. Blocks.
     pub(crate) fn create_snapshot_file(&self) -> std::io::Result<SnapshotStream> {
-        SnapshotStream::incoming(&self.incoming_snapshot_path)
+        SnapshotStream::create_incoming_file(&self.incoming_snapshot_path)
     }
 
     fn apply_all(&self, entries: Vec<Entry>) -> Result<Vec<Replies>, TableError> {
@@ -140,14 +140,14 @@ impl StateMachine {
         }
         let replies = self.tables.apply(entries)?;
         if let Some(last_index) = last_index {
-            self.applied.send_replace(last_index);
+            self.applied_index_sender.send_replace(last_index);
         }
         Ok(replies)
     }
 
     /// Creates a snapshot from a point-in-time view of the tables. Rows are read only when the
     /// snapshot is streamed.
-    fn frozen_snapshot(&self) -> Result<Snapshot<TypeConfig>, TableError> {
+    fn create_lazy_snapshot(&self) -> Result<Snapshot<TypeConfig>, TableError> {
         let table = self.tables.freeze()?;
         let last_log_id: Option<LogId> = read_raft_row(&*table, APPLIED_KEY)?;
         let last_membership: StoredMembership =
@@ -165,13 +165,14 @@ impl StateMachine {
     }
 
     fn current_snapshot(&self) -> Result<Option<Snapshot<TypeConfig>>, TableError> {
-        Ok(Some(self.frozen_snapshot()?).filter(|snapshot| snapshot.meta.last_log_id.is_some()))
+        Ok(Some(self.create_lazy_snapshot()?)
+            .filter(|snapshot| snapshot.meta.last_log_id.is_some()))
     }
 
     /// Creates a snapshot, and then takes a checkpoint, so that everything in the snapshot is
     /// durable. That is required because openraft purges the log up to the snapshot.
     fn checkpoint_and_snapshot(&self) -> Result<Snapshot<TypeConfig>, TableError> {
-        let frozen_snapshot = self.frozen_snapshot()?;
+        let frozen_snapshot = self.create_lazy_snapshot()?;
         self.tables.checkpoint()?;
         Ok(frozen_snapshot)
     }
@@ -182,7 +183,7 @@ impl StateMachine {
         let applied = self
             .tables
             .read(|table| read_raft_row::<LogId>(table, APPLIED_KEY))?;
-        self.applied
+        self.applied_index_sender
             .send_replace(applied.map_or(0, |log_id| log_id.index));
         Ok(())
     }

@@ -18,7 +18,7 @@ pub(super) use vote_guard::poll_peer_logs;
 use crate::raft::CatchUpTracker;
 use crate::raft_types::{LogId, Replica, SnapshotMeta, Supervisor, TypeConfig, Vote};
 use crate::store::{GroupArchive, LogStore};
-use append::{InFlightAppend, SizeLimit};
+use append::{AppendSizeLimit, InFlightAppend};
 use heartbeats::LivenessRegistry;
 use openraft::error::{
     Fatal, NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable,
@@ -52,19 +52,19 @@ type PeerMap = BTreeMap<(u64, HostPort), (u128, Arc<PeerConnections>)>;
 
 /// The connections to one replica, shared by all groups.
 struct PeerConnections {
-    link: Arc<Link>,
+    control_link: Arc<Link>,
     /// A separate connection for large batches of entries, so that they do not delay heartbeats.
     bulk_link: Link,
-    size_limit: SizeLimit,
+    append_size_limit: AppendSizeLimit,
 }
 
 impl PeerConnections {
     fn new(address: HostPort, identity: &Identity, expected_peer: ExpectedPeer) -> Arc<Self> {
         let new_link = || Link::new(address.clone(), identity.clone(), expected_peer);
         Arc::new(Self {
-            link: Arc::new(new_link()),
+            control_link: Arc::new(new_link()),
             bulk_link: new_link(),
-            size_limit: SizeLimit::default(),
+            append_size_limit: AppendSizeLimit::default(),
         })
     }
 }
@@ -96,10 +96,14 @@ impl PeerLinks {
 
     /// Returns the link to a member.
     pub(crate) fn link(&self, id: u64, replica: &Replica) -> Result<Arc<Link>, InvalidAddress> {
-        Ok(Arc::clone(&self.peer(id, replica)?.link))
+        Ok(Arc::clone(&self.connections_to(id, replica)?.control_link))
     }
 
-    fn peer(&self, id: u64, replica: &Replica) -> Result<Arc<PeerConnections>, InvalidAddress> {
+    fn connections_to(
+        &self,
+        id: u64,
+        replica: &Replica,
+    ) -> Result<Arc<PeerConnections>, InvalidAddress> {
         // Groups may temporarily record different addresses for a replica. Prefer the configured
         // address, so that one connection serves all groups.
         let address: HostPort = match self.configured_addresses.get(&id) {
@@ -184,7 +188,7 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
     async fn new_client(&mut self, target: u64, node: &Replica) -> Client {
         Client::new(
             target,
-            self.0.links.peer(target, node),
+            self.0.links.connections_to(target, node),
             self.group_network(),
         )
     }
@@ -248,12 +252,12 @@ impl Client {
     }
 
     fn link(&self) -> Result<&Link, CallError> {
-        Ok(&self.connections()?.link)
+        Ok(&self.connections()?.control_link)
     }
 
     /// Logs a warning if the peer has lost entries that it acknowledged. openraft itself reacts to
     /// the same response by resetting the peer's progress and resending the entries.
-    fn detect_rollback(
+    fn warn_if_peer_lost_entries(
         &mut self,
         prev_log_id: Option<LogId>,
         last_log_id: Option<LogId>,
@@ -284,7 +288,7 @@ impl Client {
 
     /// Fails if this replica has been deposed. openraft would otherwise keep sending entries from a
     /// log that the new leader may have overwritten.
-    fn ensure_leader(&self, vote: Vote) -> Result<(), CallError> {
+    fn ensure_not_deposed(&self, vote: Vote) -> Result<(), CallError> {
         let is_deposed = self
             .network
             .vote
@@ -307,7 +311,7 @@ impl Client {
         // openraft cancels this call after `timeout`. While a peer is down that happens several
         // times a second, so `TimeoutLogger` reports it with a rate-limited message.
         let _timeout_logger = TimeoutLogger::new(link.address(), timeout);
-        self.call_on_connection(&*link.connection().await?, timeout, kind, encode)
+        self.call_on_connection(&*link.get_or_connect().await?, timeout, kind, encode)
             .await
     }
 
@@ -328,7 +332,7 @@ impl Client {
 
 fn decode_response<A: serde::de::DeserializeOwned>(frame: &Frame) -> Result<A, CallError> {
     match frame.kind {
-        Kind::Done => frame.decode().ok_or(CallError::Malformed),
+        Kind::Success => frame.decode().ok_or(CallError::Malformed),
         _ => Err(CallError::Rejected(rejection_reason(frame))),
     }
 }
@@ -368,7 +372,7 @@ fn rejection_reason(response: &Frame) -> String {
         .unwrap_or_else(|| format!("{:?}", response.kind))
 }
 
-fn encode<T: Serialize>(value: &T) -> impl FnOnce(&mut Vec<u8>) -> io::Result<()> {
+fn postcard_encoder<T: Serialize>(value: &T) -> impl FnOnce(&mut Vec<u8>) -> io::Result<()> {
     move |out| {
         postcard::to_io(value, out)
             .map(drop)
@@ -405,16 +409,17 @@ impl RaftNetwork<TypeConfig> for Client {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, RpcError> {
-        self.ensure_leader(rpc.vote).map_err(to_rpc_error)?;
+        self.ensure_not_deposed(rpc.vote).map_err(to_rpc_error)?;
         let (prev_log_id, timeout) = (rpc.prev_log_id, option.hard_ttl());
         let last_log_id = rpc.entries.last().map(|entry| entry.log_id).or(prev_log_id);
         let response = if rpc.entries.is_empty() {
-            self.call(timeout, Kind::Append, encode(&rpc)).await
+            self.call(timeout, Kind::Append, postcard_encoder(&rpc))
+                .await
         } else {
             self.replicate(rpc, timeout).await
         };
         let response = response.map_err(to_rpc_error)?;
-        self.detect_rollback(prev_log_id, last_log_id, &response);
+        self.warn_if_peer_lost_entries(prev_log_id, last_log_id, &response);
         Ok(response)
     }
 
@@ -441,7 +446,7 @@ impl RaftNetwork<TypeConfig> for Client {
             return Ok(rejection);
         }
         let response = self
-            .call(option.hard_ttl(), Kind::Vote, encode(&rpc))
+            .call(option.hard_ttl(), Kind::Vote, postcard_encoder(&rpc))
             .await
             .map_err(to_rpc_error)?;
         if is_blocked_by_stale_candidate(&rpc, &response) {
@@ -457,10 +462,10 @@ impl RaftNetwork<TypeConfig> for Client {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<u64>, StreamingError<TypeConfig, Fatal<u64>>> {
-        let mut unfinished_copy = None;
+        let mut unfinished_table_copy = None;
         let result = tokio::select! {
             closed = cancel => Err(closed.into()),
-            result = self.catch_up_peer(vote, snapshot, &mut unfinished_copy) => result,
+            result = self.catch_up_peer(vote, snapshot, &mut unfinished_table_copy) => result,
         };
         if result.is_err() {
             let GroupNetwork {
@@ -470,12 +475,12 @@ impl RaftNetwork<TypeConfig> for Client {
                 ..
             } = &*self.network;
             catch_up_tracker.mark_interrupted(self.peer_id, Instant::now());
-            if let Some(unfinished_copy) =
-                unfinished_copy.filter(|unfinished_copy| !unfinished_copy.is_fully_sent)
+            if let Some(unfinished_table_copy) = unfinished_table_copy
+                .filter(|unfinished_table_copy| !unfinished_table_copy.is_fully_sent)
             {
                 links
                     .transfers
-                    .suspend(*group, self.peer_id, unfinished_copy);
+                    .keep_interrupted(*group, self.peer_id, unfinished_table_copy);
             }
         }
         result.map(SnapshotResponse::new)
@@ -576,7 +581,7 @@ mod tests {
                     body,
                 })) = frames.next().await
                 {
-                    let (mut out, response_kind) = (Vec::new(), Kind::Done);
+                    let (mut out, response_kind) = (Vec::new(), Kind::Success);
                     {
                         let mut received = received.lock();
                         match kind {
@@ -695,11 +700,11 @@ mod tests {
                     let mut out = Vec::new();
                     match kind {
                         Kind::Status => {
-                            Frame::write(&mut out, id, Kind::Done, group, &replica_status(0))
+                            Frame::write(&mut out, id, Kind::Success, group, &replica_status(0))
                                 .unwrap();
                         }
                         Kind::SnapshotBegin => {
-                            Frame::write(&mut out, id, Kind::Done, group, &7u64).unwrap();
+                            Frame::write(&mut out, id, Kind::Success, group, &7u64).unwrap();
                         }
                         Kind::SnapshotEnd => {
                             connection_count
@@ -707,7 +712,7 @@ mod tests {
                                 .wait_for(|count| *count >= 3)
                                 .await
                                 .unwrap();
-                            Frame::write(&mut out, id, Kind::Done, group, &Vote::new(1, 1))
+                            Frame::write(&mut out, id, Kind::Success, group, &Vote::new(1, 1))
                                 .unwrap();
                         }
                         _ => {}
@@ -727,7 +732,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let network = test_network(dir.path());
         let new_client = || Client::new(2, Ok(Arc::clone(&peer)), Arc::clone(&network));
-        peer.link.connection().await.unwrap();
+        peer.control_link.get_or_connect().await.unwrap();
         let heartbeats = async {
             loop {
                 let (vote, entries) = (Vote::new(1, 1), Vec::new());
@@ -744,7 +749,7 @@ mod tests {
                     .unwrap_err();
             }
         };
-        let stream = SnapshotStream::incoming(&dir.path().join("snapshot")).unwrap();
+        let stream = SnapshotStream::create_incoming_file(&dir.path().join("snapshot")).unwrap();
         let snapshot = Snapshot {
             meta: SnapshotMeta::default(),
             snapshot: Box::new(stream),

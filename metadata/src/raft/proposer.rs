@@ -4,7 +4,7 @@
 //! This module checks that each command decodes, but does not otherwise interpret it.
 
 use crate::raft::election::current_leader;
-use crate::raft::reply::{fail_all, respond, respond_and_flush};
+use crate::raft::reply::{respond, respond_and_flush, respond_to_all_with_error};
 use crate::raft::{CommandReply, ReplyTo, RequestError};
 use crate::raft_types::{BatchBuilder, Raft, Replica, Replies};
 use bytes::Bytes;
@@ -32,12 +32,12 @@ impl Proposer {
     pub(super) async fn run(self, mut command_receiver: mpsc::Receiver<(Bytes, ReplyTo)>) {
         let mut pending_commands = Vec::new();
         loop {
-            let free_batch_slots = COMMANDS_PER_ENTRY_MAX
+            let remaining_batch_capacity = COMMANDS_PER_ENTRY_MAX
                 .saturating_sub(pending_commands.len())
                 .max(1);
             if pending_commands.is_empty() {
                 if command_receiver
-                    .recv_many(&mut pending_commands, free_batch_slots)
+                    .recv_many(&mut pending_commands, remaining_batch_capacity)
                     .await
                     == 0
                 {
@@ -52,10 +52,10 @@ impl Proposer {
             }
             let mut batch_builder = BatchBuilder::new();
             let mut reply_targets = Vec::with_capacity(pending_commands.len());
-            let mut deferred_commands = Vec::new();
+            let mut commands_for_next_entry = Vec::new();
             for (envelope, reply_to) in pending_commands.drain(..) {
-                if !deferred_commands.is_empty() {
-                    deferred_commands.push((envelope, reply_to));
+                if !commands_for_next_entry.is_empty() {
+                    commands_for_next_entry.push((envelope, reply_to));
                 } else if !self.is_decodable(&envelope) {
                     let error = RequestError::Rejected(
                         "the metadata replica failed to decode the command".to_owned(),
@@ -64,10 +64,10 @@ impl Proposer {
                 } else if batch_builder.push(&envelope) {
                     reply_targets.push(reply_to);
                 } else {
-                    deferred_commands.push((envelope, reply_to));
+                    commands_for_next_entry.push((envelope, reply_to));
                 }
             }
-            pending_commands = deferred_commands;
+            pending_commands = commands_for_next_entry;
             if !reply_targets.is_empty() {
                 self.propose(batch_builder, reply_targets).await;
             }
@@ -98,7 +98,7 @@ impl Proposer {
             (current_metrics.vote, not_leader_error(&current_metrics))
         };
         if let Some(redirect_error) = redirect_error {
-            fail_all(
+            respond_to_all_with_error(
                 self.group.0,
                 reply_targets,
                 &redirect_error,
@@ -143,7 +143,7 @@ impl Proposer {
             }
             // The outcome is unknown even if openraft reports another leader: an entry truncated
             // from this replica's log may survive in another replica's log, and be committed later.
-            Some(Replies::None) | None => fail_all(
+            Some(Replies::None) | None => respond_to_all_with_error(
                 self.group.0,
                 reply_targets,
                 &RequestError::OutcomeUnknown,

@@ -10,7 +10,7 @@ use crate::raft::network::GroupLiveness;
 use crate::raft::reply::{enqueue_cluster_read_response, enqueue_response, mark_for_flush};
 use crate::raft::{ReadReplyTo, RequestError, StateMachine};
 use crate::raft_types::{Raft, Replica};
-use crate::state::query_index;
+use crate::state::query_object_group;
 use crate::table::{Table, TableError};
 use openraft::error::{CheckIsLeaderError, ForwardToLeader, RaftError};
 use std::sync::Arc;
@@ -46,14 +46,14 @@ impl ReadQuery {
     /// Whether this is a storage node's query for repair, scrub or garbage collection. No S3 client
     /// waits for those.
     fn is_background(&self) -> bool {
-        use IndexQuery::{StripeIds, StripeStates, Stripes, StripesAt, StripesWithOverrides};
+        use IndexQuery::{StripeIds, StripeStates, Stripes, StripesMatching, StripesWithOverrides};
         matches!(
             self,
             Self::Index(
                 StripeStates { .. }
                     | Stripes { .. }
                     | StripesWithOverrides { .. }
-                    | StripesAt { .. }
+                    | StripesMatching { .. }
                     | StripeIds { .. }
             )
         )
@@ -161,7 +161,7 @@ impl ReadExecutor {
         self.reject(overflowed_reads.collect(), &RequestError::Busy);
         if !reads.is_empty() {
             let executor = self.clone();
-            tokio::task::spawn_blocking(move || executor.respond(reads));
+            tokio::task::spawn_blocking(move || executor.execute_and_respond(reads));
         }
     }
 
@@ -179,14 +179,14 @@ impl ReadExecutor {
             }
             let executor = self.clone();
             tokio::task::spawn_blocking(move || {
-                executor.respond(vec![read]);
+                executor.execute_and_respond(vec![read]);
                 drop(permit);
             });
         }
     }
 
     /// Executes the reads and sends their responses. Blocks.
-    fn respond(&self, reads: Vec<PendingRead>) {
+    fn execute_and_respond(&self, reads: Vec<PendingRead>) {
         let mut outboxes_to_flush: Vec<Arc<Outbox>> = Vec::new();
         for (
             query,
@@ -239,7 +239,7 @@ impl ReadExecutor {
         self.state_machine
             .read(|table, applied_index| match read_query {
                 ReadQuery::Index(query) => {
-                    query_index(table, applied_index, &query).map(ReadResponse::Index)
+                    query_object_group(table, applied_index, &query).map(ReadResponse::Index)
                 }
                 ReadQuery::Cluster(query) => {
                     (self.cluster_query_handler)(table, applied_index, query)
@@ -343,12 +343,12 @@ mod tests {
         first_responses.sort_by_key(|(id, _)| *id);
         assert_eq!(
             first_responses,
-            [(2, Kind::Done), (3, Kind::Busy)],
+            [(2, Kind::Success), (3, Kind::Busy)],
             "the second background read must overflow the queue"
         );
         drop(background_sender);
         executor.serve_background(background_receiver).await;
-        assert_eq!(next_response().await, (1, Kind::Done));
+        assert_eq!(next_response().await, (1, Kind::Success));
 
         let (background_sender, background_receiver) = mpsc::channel(2);
         let stale_queued_at = Instant::now()
@@ -369,6 +369,6 @@ mod tests {
             (4, Kind::Busy),
             "an expired read must be rejected"
         );
-        assert_eq!(next_response().await, (5, Kind::Done));
+        assert_eq!(next_response().await, (5, Kind::Success));
     }
 }

@@ -76,7 +76,7 @@ pub(crate) fn enqueue_response<T: Serialize>(
     response: &T,
     oversize_error: &RequestError,
 ) {
-    if !outbox.enqueue(|out| Frame::write(out, id, Kind::Done, group, response)) {
+    if !outbox.enqueue(|out| Frame::write(out, id, Kind::Success, group, response)) {
         outbox.enqueue(|out| oversize_error.write(out, id, group));
     }
 }
@@ -99,12 +99,12 @@ pub(crate) fn enqueue_cluster_read_response<T: Serialize>(
             response,
             &RequestError::response_too_large(),
         );
-    } else if !outbox.enqueue(|out| Frame::write_large(out, id, group, response)) {
+    } else if !outbox.enqueue(|out| Frame::write_large_response(out, id, group, response)) {
         outbox.enqueue(|out| RequestError::response_too_large().write(out, id, group));
     }
 }
 
-pub(super) fn fail_all(
+pub(super) fn respond_to_all_with_error(
     group: u16,
     reply_targets: Vec<ReplyTo>,
     error: &RequestError,
@@ -194,7 +194,7 @@ mod tests {
                 .unwrap()
         };
         assert_eq!(next_response().await, (1, Kind::Rejected));
-        assert_eq!(next_response().await, (2, Kind::Done));
+        assert_eq!(next_response().await, (2, Kind::Success));
     }
 
     #[tokio::test]

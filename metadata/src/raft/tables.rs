@@ -1,7 +1,7 @@
 //! A group's tables, including Raft's own rows: the last applied entry and the membership.
 
 use crate::raft_types::{Batch, Entry, LogId, MalformedBatch, Replica, Replies, StoredMembership};
-use crate::state::{apply_cluster, apply_index};
+use crate::state::{apply_cluster, apply_object_group_command};
 use crate::store::Database;
 use crate::table::{
     Changes, CompactionThresholds, FjallStore, Overlay, SledStore, SnapshotSummary, Space, Store,
@@ -37,7 +37,7 @@ impl Tables {
         dir: &Path,
     ) -> Result<Self, TableError> {
         Ok(if group == 0 {
-            let (sled_db, sync) = database.shared_handle();
+            let (sled_db, sync) = database.sled_handle_and_sync_fn();
             Self::Cluster(SledStore::open(sled_db, "cluster", sync)?)
         } else {
             Self::Index(FjallStore::open(&tables_dir(dir, group))?)
@@ -104,7 +104,7 @@ impl Tables {
     }
 
     /// Reads the tables as if `entries` were applied, without changing them.
-    pub(crate) fn read_with_entries<R>(
+    pub(crate) fn read_as_if_applied<R>(
         &self,
         entries: &[Entry],
         read: impl FnOnce(&dyn Table) -> Result<R, TableError>,
@@ -132,15 +132,19 @@ impl Tables {
                 Ok(Replies::None)
             }
             EntryPayload::Normal(batch) => match *self {
-                Tables::Index(_) => apply_each(batch, |envelope: Envelope<IndexCommand>| {
-                    apply_index(table, entry.log_id.index, &envelope)
-                })
-                .map(Replies::Index),
-                Tables::Cluster(_) => apply_each(batch, |envelope: ClusterEnvelope| {
-                    let result = apply_cluster(table, envelope.id, &envelope.command)?;
-                    Ok((result.reply, result.awaited_fence))
-                })
-                .map(Replies::Cluster),
+                Tables::Index(_) => {
+                    decode_and_apply_commands(batch, |envelope: Envelope<IndexCommand>| {
+                        apply_object_group_command(table, entry.log_id.index, &envelope)
+                    })
+                    .map(Replies::Index)
+                }
+                Tables::Cluster(_) => {
+                    decode_and_apply_commands(batch, |envelope: ClusterEnvelope| {
+                        let result = apply_cluster(table, envelope.id, &envelope.command)?;
+                        Ok((result.reply, result.awaited_fence))
+                    })
+                    .map(Replies::Cluster)
+                }
             },
         }
     }
@@ -173,7 +177,7 @@ impl Tables {
         match self {
             Self::Cluster(_) => Ok(false),
             Self::Index(store) => {
-                store.compact_deleted(&CompactionThresholds::with_free_space(free_bytes))
+                store.compact_tombstones(&CompactionThresholds::with_free_space(free_bytes))
             }
         }
     }
@@ -207,7 +211,7 @@ pub fn count_object_metadata_groups(replica_dir: &Path) -> usize {
     entries.filter_map(parse_group_number).count()
 }
 
-fn apply_each<C: DeserializeOwned, R>(
+fn decode_and_apply_commands<C: DeserializeOwned, R>(
     batch: &Batch,
     mut apply: impl FnMut(C) -> Result<R, TableError>,
 ) -> Result<Vec<R>, TableError> {

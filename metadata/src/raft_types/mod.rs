@@ -77,9 +77,9 @@ impl Batch {
             Some((&FORMAT_VERSION, _)) => Some(self.0.slice(FORMAT_VERSION_BYTES..)),
             _ => None,
         };
-        let mut has_pending_format_error = unparsed_bytes.is_none();
+        let mut must_yield_version_error = unparsed_bytes.is_none();
         std::iter::from_fn(move || {
-            if std::mem::take(&mut has_pending_format_error) {
+            if std::mem::take(&mut must_yield_version_error) {
                 return Some(Err(MalformedBatch));
             }
             let remaining = unparsed_bytes

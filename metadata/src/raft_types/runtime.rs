@@ -30,7 +30,7 @@ impl Supervisor {
             let formatted_message = panic_payload.downcast_ref::<String>().map(String::as_str);
             let message =
                 formatted_message.or_else(|| panic_payload.downcast_ref::<&str>().copied());
-            self.fail(format!(
+            self.record_failure(format!(
                 "a task panicked: {}",
                 message.unwrap_or("no message")
             ));
@@ -38,7 +38,7 @@ impl Supervisor {
         })
     }
 
-    pub(crate) fn fail(&self, reason: String) {
+    pub(crate) fn record_failure(&self, reason: String) {
         let _ = self.0.set(reason);
     }
 

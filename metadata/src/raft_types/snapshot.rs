@@ -57,7 +57,7 @@ impl SnapshotStream {
 
     /// Creates a file for an incoming snapshot. The file is unlinked as soon as it is open, so that
     /// a concurrent transfer can reuse the path and no file is left behind. Blocks.
-    pub(crate) fn incoming(path: &Path) -> io::Result<Self> {
+    pub(crate) fn create_incoming_file(path: &Path) -> io::Result<Self> {
         remove_if_exists(path)?;
         let file = File::options()
             .read(true)
@@ -222,10 +222,10 @@ mod tests {
     fn new_snapshot_does_not_disturb_one_being_installed() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("incoming");
-        let mut first_snapshot = SnapshotStream::incoming(&path).unwrap();
+        let mut first_snapshot = SnapshotStream::create_incoming_file(&path).unwrap();
         first_snapshot.append(b"whole").unwrap();
         let mut reader = first_snapshot.into_reader().unwrap();
-        let mut second_snapshot = SnapshotStream::incoming(&path).unwrap();
+        let mut second_snapshot = SnapshotStream::create_incoming_file(&path).unwrap();
         second_snapshot.append(b"no").unwrap();
         for (reader, expected_contents) in [
             (&mut reader, "whole"),

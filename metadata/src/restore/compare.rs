@@ -48,30 +48,30 @@ pub enum Mismatch {
 }
 
 /// The shards of all disks, in stripe order.
-pub type Inventory<'a> = Peekable<&'a mut dyn Iterator<Item = StoredShard>>;
+pub type ShardsOnDisks<'a> = Peekable<&'a mut dyn Iterator<Item = StoredShard>>;
 
 /// Iterates over a metadata group's stripe rows, page by page.
 struct RowCursor<'a> {
     group: MetaGroupId,
     tables: &'a Tables,
     buffered_rows: VecDeque<StripeRow>,
-    after: Option<StripeId>,
-    is_done: bool,
+    last_read_stripe_id: Option<StripeId>,
+    is_exhausted: bool,
     /// Rows of the current page whose shard locations are wrong, each with its corrected overrides.
     corrections: Vec<(StripeRow, Vec<Override>)>,
 }
 
 impl RowCursor<'_> {
     /// Returns the next row's stripe id. Writes pending corrections before it reads a new page.
-    fn peek(&mut self) -> Result<Option<StripeId>, TableError> {
-        if self.buffered_rows.is_empty() && !self.is_done {
+    fn peek_next_stripe_id(&mut self) -> Result<Option<StripeId>, TableError> {
+        if self.buffered_rows.is_empty() && !self.is_exhausted {
             self.write_corrections()?;
             self.buffered_rows = self
                 .tables
-                .read(|table| read_page(table, self.after))?
+                .read(|table| read_page(table, self.last_read_stripe_id))?
                 .into();
-            self.after = self.buffered_rows.back().map(|last_row| last_row.id);
-            self.is_done = self.buffered_rows.is_empty();
+            self.last_read_stripe_id = self.buffered_rows.back().map(|last_row| last_row.id);
+            self.is_exhausted = self.buffered_rows.is_empty();
         }
         Ok(self.buffered_rows.front().map(|row| row.id))
     }
@@ -94,7 +94,7 @@ impl RowCursor<'_> {
 pub(super) fn compare(
     tables_by_group: &[Tables],
     map: &ClusterMap,
-    inventory: &mut Inventory<'_>,
+    inventory: &mut ShardsOnDisks<'_>,
     on_mismatch: &mut dyn FnMut(Mismatch),
     totals: &mut ComparisonTotals,
 ) -> Result<(), RestoreError> {
@@ -102,8 +102,8 @@ pub(super) fn compare(
         group,
         tables,
         buffered_rows: VecDeque::new(),
-        after: None,
-        is_done: false,
+        last_read_stripe_id: None,
+        is_exhausted: false,
         corrections: Vec::new(),
     };
     let mut cursors: Vec<RowCursor<'_>> = (1..)
@@ -115,7 +115,7 @@ pub(super) fn compare(
         let mut next_stripe_id: Option<StripeId> = None;
         for cursor in &mut cursors {
             let stripe_id = cursor
-                .peek()
+                .peek_next_stripe_id()
                 .map_err(|error| backup_error(cursor.group.0, error))?;
             next_stripe_id = next_stripe_id.into_iter().chain(stripe_id).min();
         }
@@ -138,9 +138,9 @@ pub(super) fn compare(
             let Some(row) = cursor.buffered_rows.pop_front_if(|row| row.id == stripe_id) else {
                 continue;
             };
-            let mut discarded_totals = ComparisonTotals::default();
+            let mut totals_for_duplicate_row = ComparisonTotals::default();
             let stripe_totals = if is_stripe_counted {
-                &mut discarded_totals
+                &mut totals_for_duplicate_row
             } else {
                 &mut *totals
             };
@@ -180,21 +180,26 @@ fn locate_shards(
             .map(|shard| shard.disk)
             .find(|disk| holds_shard(*disk));
         readable_shard_count += usize::from(found_disk.is_some());
-        let recorded_disk = row.override_for(index);
-        let disk = match found_disk {
-            None => recorded_disk,
-            Some(_) if map.holders(row, index).any(holds_shard) => recorded_disk,
+        let current_override_disk = row.override_for(index);
+        let new_override_disk = match found_disk {
+            None => current_override_disk,
+            Some(_) if map.shard_locations(row, index).any(holds_shard) => current_override_disk,
             Some(found_disk) => {
                 totals.moved_shards += 1;
-                let home_disk = map.home(row, index).filter(|home| holds_shard(*home));
-                if home_disk.is_some() {
+                let default_disk_with_shard = map
+                    .home_disk_of(row, index)
+                    .filter(|home| holds_shard(*home));
+                if default_disk_with_shard.is_some() {
                     None
                 } else {
                     Some(found_disk)
                 }
             }
         };
-        overrides.extend(disk.map(|disk| Override { index, disk }));
+        overrides.extend(new_override_disk.map(|new_override_disk| Override {
+            index,
+            disk: new_override_disk,
+        }));
     }
     (overrides, readable_shard_count)
 }
@@ -205,7 +210,7 @@ fn locate_shards(
 fn report_unknown_stripes(
     tables_by_group: &[Tables],
     end_stripe: Option<StripeId>,
-    inventory: &mut Inventory<'_>,
+    inventory: &mut ShardsOnDisks<'_>,
     on_mismatch: &mut dyn FnMut(Mismatch),
     totals: &mut ComparisonTotals,
 ) -> Result<(), RestoreError> {

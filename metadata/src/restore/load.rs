@@ -31,9 +31,9 @@ pub(super) fn load_tables(
         let Some(snapshot) = group_snapshot else {
             continue;
         };
-        let base_index = backup.base_log_index(group);
-        snapshots.push((backup.catalogue.number, snapshot, base_index));
-        if base_index.is_none() {
+        let increment_base_index = backup.base_log_index(group);
+        snapshots.push((backup.catalogue.number, snapshot, increment_base_index));
+        if increment_base_index.is_none() {
             break;
         }
     }

@@ -96,7 +96,7 @@ impl<'a> ReplicaDir<'a> {
     /// Installs the staged replica.
     pub(super) fn install(&self) -> Result<(), RestoreError> {
         if self.is_occupied()? {
-            return Err(RestoreError::Occupied(self.dir.to_owned()));
+            return Err(RestoreError::DestinationOccupied(self.dir.to_owned()));
         }
         let staging_dir = self.staging_dir();
         if self.is_mount_point {
@@ -215,7 +215,7 @@ mod tests {
             assert!(!replica_dir.is_vacant().unwrap() && replica_dir.is_occupied().unwrap());
             assert!(matches!(
                 replica_dir.install(),
-                Err(RestoreError::Occupied(_))
+                Err(RestoreError::DestinationOccupied(_))
             ));
             let aside_path = replica_dir.move_aside(7).unwrap();
             assert_eq!(

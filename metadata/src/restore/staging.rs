@@ -30,9 +30,9 @@ use tenfour_types::MetaGroupId;
 pub(super) struct StagedReplica {
     dir: PathBuf,
     database: Arc<Database>,
-    groups: Vec<Tables>,
+    tables_by_group_id: Vec<Tables>,
     /// Maps each child group that has not started yet to its parent.
-    pending_splits: BTreeMap<u16, MetaGroupId>,
+    unstarted_child_groups: BTreeMap<u16, MetaGroupId>,
 }
 
 impl StagedReplica {
@@ -57,17 +57,17 @@ impl StagedReplica {
         let mut staged_replica = Self {
             dir,
             database,
-            groups: tables_by_group,
-            pending_splits,
+            tables_by_group_id: tables_by_group,
+            unstarted_child_groups: pending_splits,
         };
         staged_replica.open_groups_up_to(identity.index_groups)?;
         Ok(staged_replica)
     }
 
     fn open_groups_up_to(&mut self, last_group: u16) -> Result<(), RestoreError> {
-        for group in self.groups.len() as u16..=last_group {
+        for group in self.tables_by_group_id.len() as u16..=last_group {
             let tables = Tables::open(group, &self.database, &self.dir);
-            self.groups
+            self.tables_by_group_id
                 .push(tables.map_err(|error| backup_error(group, error))?);
         }
         Ok(())
@@ -75,7 +75,7 @@ impl StagedReplica {
 
     /// Loads the tables from the backup or the survivor.
     pub(super) fn load(&mut self, source: &mut RestoreSource<'_>) -> Result<(), RestoreError> {
-        for (group, tables) in (0..).zip(&self.groups) {
+        for (group, tables) in (0..).zip(&self.tables_by_group_id) {
             match source {
                 RestoreSource::Backup {
                     chain,
@@ -94,24 +94,24 @@ impl StagedReplica {
 
     /// Loads the groups created by splits, as listed in the restored group 0.
     fn load_split_groups(&mut self, survivor: &Survivor) -> Result<(), RestoreError> {
-        let Some(cluster_tables) = self.groups.first() else {
+        let Some(cluster_tables) = self.tables_by_group_id.first() else {
             return Ok(());
         };
         let config = cluster_tables
             .read(|table| cluster_config(table))
             .map_err(|error| backup_error(0, error))?;
-        for (child, parent) in &config.grouping.parents {
-            if usize::from(child.0) < self.groups.len() {
+        for (child, parent) in &config.split_history.parents {
+            if usize::from(child.0) < self.tables_by_group_id.len() {
                 continue;
             }
             self.open_groups_up_to(child.0)?;
-            let tables_of = |group: &MetaGroupId| self.groups.get(usize::from(group.0));
+            let tables_of = |group: &MetaGroupId| self.tables_by_group_id.get(usize::from(group.0));
             let (Some(parent_tables), Some(child_tables)) = (tables_of(parent), tables_of(child))
             else {
                 return Err(RestoreError::SurvivorLagging(*child));
             };
             if !survivor.copy_split_child_to(*child, (*parent, parent_tables), child_tables)? {
-                self.pending_splits.insert(child.0, *parent);
+                self.unstarted_child_groups.insert(child.0, *parent);
             }
         }
         Ok(())
@@ -119,9 +119,13 @@ impl StagedReplica {
 
     /// Copies the tables from another staged replica.
     pub(super) fn copy_from(&mut self, source: &Self) -> Result<(), RestoreError> {
-        self.open_groups_up_to(source.groups.len().saturating_sub(1) as u16)?;
-        self.pending_splits.clone_from(&source.pending_splits);
-        for ((group, tables), source_tables) in (0..).zip(&self.groups).zip(&source.groups) {
+        self.open_groups_up_to(source.tables_by_group_id.len().saturating_sub(1) as u16)?;
+        self.unstarted_child_groups
+            .clone_from(&source.unstarted_child_groups);
+        for ((group, tables), source_tables) in (0..)
+            .zip(&self.tables_by_group_id)
+            .zip(&source.tables_by_group_id)
+        {
             copy_tables(source_tables, tables).map_err(|error| backup_error(group, error))?;
         }
         Ok(())
@@ -147,9 +151,9 @@ impl StagedReplica {
         // collect each group's last fence, from which forwarding will resume.
         let mut last_fences = Vec::new();
         let started_groups = (0..)
-            .zip(&self.groups)
+            .zip(&self.tables_by_group_id)
             .skip(1)
-            .filter(|(group, _)| !self.pending_splits.contains_key(group));
+            .filter(|(group, _)| !self.unstarted_child_groups.contains_key(group));
         for (group, tables) in started_groups.filter(|_| restored_backup.is_none()) {
             let fence_number = tables
                 .read(|table| last_fence(table))
@@ -160,7 +164,7 @@ impl StagedReplica {
             .duration_since(UNIX_EPOCH)
             .map_or(0, |since_epoch| since_epoch.as_secs());
         let mut lagging_group = None;
-        for (group, tables) in (0..).zip(&self.groups) {
+        for (group, tables) in (0..).zip(&self.tables_by_group_id) {
             let changes_result = tables.read(|table| {
                 let mut overlay = Overlay::new(table);
                 replace_membership(
@@ -170,12 +174,12 @@ impl StagedReplica {
                 )?;
                 if group == 0 {
                     let object_groups = cluster_overview(&overlay)?.index_groups;
-                    if object_groups.len() + 1 != self.groups.len() {
+                    if object_groups.len() + 1 != self.tables_by_group_id.len() {
                         lagging_group = object_groups.last().copied();
                         return Ok(overlay.into_changes());
                     }
                     lagging_group = match resume_fences(&mut overlay, &last_fences)? {
-                        None => self.resume_splits(&mut overlay)?,
+                        None => self.restore_child_fence_positions(&mut overlay)?,
                         lagging_group => lagging_group,
                     };
                     prepare_restored_state(&mut overlay, used_ids, restored_backup.clone(), now_s)?;
@@ -197,11 +201,11 @@ impl StagedReplica {
     /// For each child group that has not started, finds the fence that announces its split among
     /// the parent's uncommitted fences, and makes group 0 forward only later fences to the child.
     /// Returns the first group for which that is impossible, if any.
-    fn resume_splits(
+    fn restore_child_fence_positions(
         &self,
         cluster_tables: &mut dyn TableMut,
     ) -> Result<Option<MetaGroupId>, TableError> {
-        for (child, parent) in &self.pending_splits {
+        for (child, parent) in &self.unstarted_child_groups {
             let child = MetaGroupId(*child);
             let fences = pending_fences(cluster_tables, *parent, usize::MAX)?;
             let is_split_fence = |fence: &Fence| matches!(fence, Fence::Split { child: split_child, .. } if *split_child == child);
@@ -223,7 +227,8 @@ impl StagedReplica {
         on_mismatch: &mut dyn FnMut(Mismatch),
     ) -> Result<ComparisonTotals, RestoreError> {
         let mut totals = ComparisonTotals::default();
-        let Some((cluster_tables, object_group_tables)) = self.groups.split_first() else {
+        let Some((cluster_tables, object_group_tables)) = self.tables_by_group_id.split_first()
+        else {
             return Ok(totals);
         };
         let map = cluster_tables
@@ -247,14 +252,14 @@ impl StagedReplica {
     }
 
     /// Initializes each group's Raft log as empty and purged up to the tables' last applied entry,
-    /// with a vote in that entry's term. Child groups in `pending_splits` get no log, which marks
+    /// with a vote in that entry's term. Child groups in `unstarted_child_groups` get no log, which marks
     /// them as not started.
     pub(super) fn init_logs(&self) -> Result<(), RestoreError> {
-        for (group, tables) in (0..).zip(&self.groups) {
+        for (group, tables) in (0..).zip(&self.tables_by_group_id) {
             tables
                 .checkpoint()
                 .map_err(|error| backup_error(group, error))?;
-            if self.pending_splits.contains_key(&group) {
+            if self.unstarted_child_groups.contains_key(&group) {
                 continue;
             }
             let last_applied = tables
@@ -273,7 +278,7 @@ impl StagedReplica {
                 ),
             )?;
         }
-        Ok(self.database.persist()?)
+        Ok(self.database.flush_and_sync()?)
     }
 }
 

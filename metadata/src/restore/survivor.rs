@@ -8,7 +8,7 @@
 use super::RestoreError;
 use crate::raft::{Tables, last_applied_id, members, tables_dir};
 use crate::raft_types::{Entry, LogId, SnapshotStream};
-use crate::state::{backups, group_of_tables, split_log_index, split_off};
+use crate::state::{backups, convert_to_child_tables, group_of_tables, split_log_index};
 use crate::store::{Database, Identity, LoadedLog};
 use crate::table::{Overlay, TableError};
 use std::collections::BTreeMap;
@@ -133,7 +133,7 @@ impl Survivor {
             Ok(())
         })?;
         tables
-            .read_with_entries(&unapplied_entries, |table| backups(table))
+            .read_as_if_applied(&unapplied_entries, |table| backups(table))
             .map_err(to_error)
     }
 
@@ -203,10 +203,10 @@ impl Survivor {
             group: child.0,
             error,
         };
-        let (owning_group, split_index) = parent_tables
+        let (group_of_parent_tables, split_index) = parent_tables
             .read(|table| Ok((group_of_tables(table)?, split_log_index(table, child)?)))
             .map_err(to_error)?;
-        if owning_group != parent {
+        if group_of_parent_tables != parent {
             return Err(RestoreError::SurvivorLagging(child));
         }
         let Some(split_index) = split_index else {
@@ -214,7 +214,7 @@ impl Survivor {
                 .map(|()| false)
                 .map_err(to_error);
         };
-        let is_before_split = |source_tables: &&Tables| {
+        let has_applied_nothing_after_split = |source_tables: &&Tables| {
             let last_applied =
                 source_tables.read(|table| Ok((group_of_tables(table)?, last_applied_id(table)?)));
             last_applied.is_ok_and(|(group, last_applied)| {
@@ -228,7 +228,7 @@ impl Survivor {
         for source_tables in split_copy
             .iter()
             .chain(self.tables(parent.0))
-            .filter(is_before_split)
+            .filter(has_applied_nothing_after_split)
         {
             copy_tables(source_tables, child_tables).map_err(to_error)?;
             self.replay_log(parent.0, child_tables, split_index)?;
@@ -238,7 +238,7 @@ impl Survivor {
             if last_applied.is_some_and(|last_applied| last_applied.index == split_index) {
                 let changes = child_tables.read(|table| {
                     let mut overlay = Overlay::new(table);
-                    split_off(&mut overlay, child)?;
+                    convert_to_child_tables(&mut overlay, child)?;
                     Ok(overlay.into_changes())
                 });
                 return changes

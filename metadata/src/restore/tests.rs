@@ -39,7 +39,7 @@ enum SplitProgress {
     /// split exists.
     AppliedWithCopy,
     /// The split is applied to the survivor's tables, and there is no copy from before the split.
-    Applied,
+    AppliedWithoutCopy,
 }
 
 async fn connect(address: SocketAddr) -> Metadata {
@@ -153,7 +153,7 @@ impl StoppedReplica {
         let voters = [1].into();
         let commands = [
             ClusterCommand::SplitGroup { group: PARENT },
-            ClusterCommand::GroupCopied {
+            ClusterCommand::ReportSplitCopy {
                 group: CHILD,
                 replica: 1,
                 has_copy: true,
@@ -184,7 +184,7 @@ impl StoppedReplica {
             "expected fences for the start of the split and for the division of keys"
         );
         if progress == SplitProgress::NotReceived {
-            return self.database.persist().unwrap();
+            return self.database.flush_and_sync().unwrap();
         }
         let (parent_tables, entries) = (self.tables(PARENT), self.append(PARENT, &fences));
         if progress == SplitProgress::AppliedWithCopy {
@@ -196,7 +196,7 @@ impl StoppedReplica {
             parent_tables.apply(entries).unwrap();
             parent_tables.checkpoint().unwrap();
         }
-        self.database.persist().unwrap();
+        self.database.flush_and_sync().unwrap();
     }
 }
 
@@ -232,7 +232,7 @@ async fn unstarted_split_group_is_restored_from_survivor() {
         SplitProgress::NotReceived,
         SplitProgress::InLog,
         SplitProgress::AppliedWithCopy,
-        SplitProgress::Applied,
+        SplitProgress::AppliedWithoutCopy,
     ] {
         let dir = tempfile::tempdir().unwrap();
         let (old_dir, new_dir) = (dir.path().join("old"), dir.path().join("new"));
@@ -271,7 +271,7 @@ async fn unstarted_split_group_is_restored_from_survivor() {
             restore_from_survivor(&survivor_dir, &destination_dir, address)
         });
         let result = restore_task.await.unwrap();
-        if progress == SplitProgress::Applied {
+        if progress == SplitProgress::AppliedWithoutCopy {
             assert!(
                 matches!(result, Err(RestoreError::SurvivorLagging(CHILD))),
                 "{result:?}"
@@ -321,7 +321,7 @@ async fn survivor_reports_backups_recorded_only_in_its_log() {
             command: ClusterCommand::StartBackup { last_known_number },
         };
         replica.append(MetaGroupId(0), &[start_backup(0), start_backup(1)]);
-        replica.database.persist().unwrap();
+        replica.database.flush_and_sync().unwrap();
         drop(replica);
         Survivor::open(&replica_dir, CLUSTER)
             .unwrap()
@@ -341,7 +341,7 @@ fn install_fails_if_staging_directory_is_missing() {
     };
     let make_staged_restore = || StagedRestore {
         locations: BTreeMap::from([(1, location.clone())]),
-        marker: "test marker".to_owned(),
+        marker_text: "test marker".to_owned(),
     };
     fs::create_dir(staging_dir(&dir)).unwrap();
     write_marker(&staging_dir(&dir), "test marker").unwrap();

@@ -8,9 +8,9 @@
 
 use crate::raft::{StateMachine, Tables, tables_dir};
 use crate::raft_types::{BatchBuilder, Entry, LogId, Replies};
-use crate::server::cluster::{Cluster, LastHeartbeat};
+use crate::server::cluster::{ClusterGroupState, LastHeartbeat};
 use crate::server::leader::detector::{HeartbeatTimeouts, detect};
-use crate::state::{pending_fences, query_index};
+use crate::state::{pending_fences, query_object_group};
 use crate::store::{Database, StoreError};
 use crate::table::{FjallStore, RowVisitor, ScanControl, Space, Table, TableError, write_snapshot};
 use openraft::CommittedLeaderId;
@@ -98,9 +98,9 @@ impl Table for CountingTable<'_> {
 }
 
 /// The state machine and on-disk tables of a metadata group that stores objects.
-pub struct IndexGroup(GroupState);
+pub struct ObjectGroup(GroupState);
 
-impl IndexGroup {
+impl ObjectGroup {
     /// Opens the tables in `dir`, or creates empty ones. All methods of this type block.
     pub fn open(dir: &Path) -> io::Result<Self> {
         let store =
@@ -119,8 +119,8 @@ impl IndexGroup {
     }
 
     /// The index of the last entry that was applied.
-    pub fn applied(&self) -> u64 {
-        self.0.applied.map_or(0, |last| last.index)
+    pub fn last_applied_index(&self) -> u64 {
+        self.0.last_applied_log_id.map_or(0, |last| last.index)
     }
 
     /// Makes all applied entries durable.
@@ -136,7 +136,7 @@ impl IndexGroup {
     pub fn query(&self, query: &IndexQuery) -> io::Result<MeasuredResponse<IndexResponse>> {
         let run_query = |table: &dyn Table, applied_index: u64| {
             MeasuredResponse::measure(table, |table| {
-                query_index(table, applied_index, query).map(|response| response.response)
+                query_object_group(table, applied_index, query).map(|response| response.response)
             })
         };
         self.0
@@ -163,7 +163,7 @@ impl IndexGroup {
 /// the node heartbeats that its leader keeps in memory.
 pub struct ClusterGroup {
     group: GroupState,
-    cluster: Cluster,
+    cluster: ClusterGroupState,
     /// Start of the simulated leadership.
     leadership_started_at: Instant,
 }
@@ -174,7 +174,7 @@ impl ClusterGroup {
         let log_database = Arc::new(Database::open(&dir.join("log")).map_err(StoreError::into_io)?);
         let tables = Tables::open(0, &log_database, dir).map_err(io::Error::other)?;
         let group = GroupState::open(MetaGroupId(0), tables, dir)?;
-        let cluster = Cluster::new(
+        let cluster = ClusterGroupState::new(
             group.state_machine.clone(),
             Duration::from_millis(NODE_SUSPECT_AFTER_MS),
             None,
@@ -198,7 +198,7 @@ impl ClusterGroup {
 
     /// Applies group 0's pending change notifications (fences) to `object_group`, as the leader
     /// would. `object_group` must be the cluster's only other metadata group.
-    pub fn apply_fences(&mut self, object_group: &mut IndexGroup) -> io::Result<()> {
+    pub fn apply_fences(&mut self, object_group: &mut ObjectGroup) -> io::Result<()> {
         let fences_result = self
             .group
             .state_machine
@@ -272,7 +272,7 @@ impl ClusterGroup {
             disks: heartbeat.disks,
             offline_disks: heartbeat.offline_disks,
             metrics: heartbeat.metrics,
-            clock: Some((heartbeat.clock_ms, received_at)),
+            clock_reading: Some((heartbeat.clock_ms, received_at)),
         };
         self.cluster
             .heartbeats
@@ -307,11 +307,11 @@ impl ClusterGroup {
     }
 }
 
-/// State common to `IndexGroup` and `ClusterGroup`.
+/// State common to `ObjectGroup` and `ClusterGroup`.
 struct GroupState {
     state_machine: StateMachine,
     /// The last entry that was applied.
-    applied: Option<LogId>,
+    last_applied_log_id: Option<LogId>,
 }
 
 impl GroupState {
@@ -320,7 +320,7 @@ impl GroupState {
         let applied = state_machine.last_applied().map_err(io::Error::other)?;
         Ok(Self {
             state_machine,
-            applied,
+            last_applied_log_id: applied,
         })
     }
 
@@ -337,12 +337,12 @@ impl GroupState {
                 }
             }
             let (leader, last_index) = self
-                .applied
+                .last_applied_log_id
                 .map_or((CommittedLeaderId::new(1, 1), 0), |last| {
                     (last.leader_id, last.index)
                 });
             let log_id = LogId::new(leader, last_index + 1);
-            self.applied = Some(log_id);
+            self.last_applied_log_id = Some(log_id);
             Ok(Entry {
                 log_id,
                 payload: EntryPayload::Normal(batch_builder.build()),

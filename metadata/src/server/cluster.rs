@@ -1,19 +1,19 @@
 //! This replica's view of the cluster configuration group (group 0): the cached decoded state, and
 //! the latest heartbeats of nodes and gateways.
 //!
-//! Only reads through [`Cluster::evaluate_query`] are linearizable, since it is called after a
+//! Only reads through [`ClusterGroupState::evaluate_query`] are linearizable, since it is called after a
 //! `ReadIndex` round has confirmed the leader. All other reads return what this replica has applied
 //! so far, which may be stale.
 
 use crate::raft::StateMachine;
 use crate::server::changed::ChangedParts;
-use crate::server::history::History;
+use crate::server::history::DeltaHistory;
 use crate::server::levels::FeatureLevels;
 use crate::server::repair_rate::RepairRate;
 use crate::state::{
-    ClusterOverview, backup_series, backups, cluster_config, cluster_map, cluster_overview,
-    config_page, config_slots, config_updates, last_backup_before_restore, locations,
-    rebalance_rate, removed_ids, splits, update_cluster_config, was_removed,
+    ClusterOverview, backup_series, backups, cluster_config, cluster_config_from_base, cluster_map,
+    cluster_overview, config_page, config_updates, key_slots_batch, last_backup_before_restore,
+    locations, rebalance_rate, removed_ids, splits, was_removed,
 };
 use crate::table::{Table, TableError};
 use parking_lot::Mutex;
@@ -39,7 +39,7 @@ const HANDLE_REPORT_TTL: Duration = Duration::from_secs(10);
 
 /// The decoded state of group 0 at one log index.
 pub(super) struct ClusterView {
-    applied: u64,
+    applied_log_index: u64,
     pub(super) map: Arc<ClusterMap>,
     pub(super) config: Arc<Config>,
     pub(super) overview: ClusterOverview,
@@ -78,14 +78,14 @@ pub(super) struct LastHeartbeat {
     pub(super) metrics: Vec<DiskMetrics>,
     /// The node's clock in milliseconds since the Unix epoch, and the local time at which that
     /// reading arrived.
-    pub(super) clock: Option<(u64, Instant)>,
+    pub(super) clock_reading: Option<(u64, Instant)>,
 }
 
-pub(super) struct Cluster {
-    machine: StateMachine,
-    view: Mutex<Option<Arc<ClusterView>>>,
-    /// Lock order: `history` before `view`.
-    history: Mutex<History>,
+pub(super) struct ClusterGroupState {
+    state_machine: StateMachine,
+    newest_view: Mutex<Option<Arc<ClusterView>>>,
+    /// Lock order: `delta_history` before `newest_view`.
+    delta_history: Mutex<DeltaHistory>,
     versions: watch::Sender<WatchedVersions>,
     /// Each node's latest heartbeat. Only the leader receives heartbeats.
     pub(super) heartbeats: Mutex<BTreeMap<NodeId, LastHeartbeat>>,
@@ -106,7 +106,7 @@ pub(super) struct Cluster {
     pub(super) time_requested: Notify,
 }
 
-impl Cluster {
+impl ClusterGroupState {
     pub(super) fn new(
         machine: StateMachine,
         suspect_after: Duration,
@@ -117,9 +117,9 @@ impl Cluster {
             (Mutex::default(), Mutex::default(), FeatureLevels::default());
         let (view, history) = (Mutex::new(None), Mutex::default());
         Self {
-            machine,
-            view,
-            history,
+            state_machine: machine,
+            newest_view: view,
+            delta_history: history,
             versions,
             heartbeats,
             lease_heartbeats,
@@ -161,7 +161,9 @@ impl Cluster {
             ClusterQuery::ConfigUpdates { known_version } => {
                 ClusterResponse::ConfigBatch(config_updates(table, known_version)?)
             }
-            ClusterQuery::ConfigSlots => ClusterResponse::ConfigBatch(Some(config_slots(table)?)),
+            ClusterQuery::ConfigKeySlots => {
+                ClusterResponse::ConfigBatch(Some(key_slots_batch(table)?))
+            }
             ClusterQuery::Config | ClusterQuery::ConfigSince { .. } => {
                 ClusterResponse::Config(Arc::clone(&view.config))
             }
@@ -173,13 +175,13 @@ impl Cluster {
                 ClusterResponse::Map(None)
             }
             ClusterQuery::MapSince { known_epoch } => {
-                match self.history.lock().map_deltas_since(known_epoch) {
+                match self.delta_history.lock().map_deltas_since(known_epoch) {
                     Some(deltas) => ClusterResponse::MapChanges(deltas),
                     None => ClusterResponse::Map(Some(Arc::clone(&view.map))),
                 }
             }
             ClusterQuery::ConfigChangesSince { known_version } => {
-                match self.history.lock().config_deltas_since(known_version) {
+                match self.delta_history.lock().config_deltas_since(known_version) {
                     Some(deltas) => ClusterResponse::ConfigChanges(deltas),
                     None => ClusterResponse::Config(Arc::clone(&view.config)),
                 }
@@ -318,7 +320,7 @@ impl Cluster {
     /// Returns the state that this replica has applied. Blocks while the state is decoded, but does
     /// not contact other replicas.
     pub(super) fn local_view(&self) -> Result<Arc<ClusterView>, TableError> {
-        self.machine
+        self.state_machine
             .read(|table, applied_index| self.view_at(table, applied_index))
     }
 
@@ -327,10 +329,10 @@ impl Cluster {
         table: &dyn Table,
         applied_index: u64,
     ) -> Result<Arc<ClusterView>, TableError> {
-        let previous_view: Option<Arc<ClusterView>> = self.view.lock().clone();
+        let previous_view: Option<Arc<ClusterView>> = self.newest_view.lock().clone();
         if let Some(view) = previous_view
             .as_ref()
-            .filter(|view| view.applied == applied_index)
+            .filter(|view| view.applied_log_index == applied_index)
         {
             return Ok(Arc::clone(view));
         }
@@ -347,13 +349,13 @@ impl Cluster {
         };
         let config = match &previous_view {
             Some(previous_state) if !changed_parts.config => Arc::clone(&previous_state.config),
-            Some(previous_state) => update_cluster_config(table, &previous_state.config)?,
+            Some(previous_state) => cluster_config_from_base(table, &previous_state.config)?,
             None => cluster_config(table)?,
         };
         let (rate_limits, splits, locations) =
             (rebalance_rate(table)?, splits(table)?, locations(table)?);
         let view = Arc::new(ClusterView {
-            applied: applied_index,
+            applied_log_index: applied_index,
             map,
             config,
             overview,
@@ -363,11 +365,11 @@ impl Cluster {
         });
         // Update the history before publishing the view, since clients that learn of a new version
         // immediately request the deltas that lead to it.
-        let mut history = self.history.lock();
-        let cached_view: Option<Arc<ClusterView>> = self.view.lock().clone();
+        let mut history = self.delta_history.lock();
+        let cached_view: Option<Arc<ClusterView>> = self.newest_view.lock().clone();
         if cached_view
             .as_ref()
-            .is_none_or(|newest_cached| newest_cached.applied < applied_index)
+            .is_none_or(|newest_cached| newest_cached.applied_log_index < applied_index)
         {
             if let Some(newest_cached) = cached_view {
                 history.add_map(&newest_cached.map, &view.map);
@@ -375,7 +377,7 @@ impl Cluster {
                     history.add_config(&newest_cached.config, &view.config);
                 }
             }
-            *self.view.lock() = Some(Arc::clone(&view));
+            *self.newest_view.lock() = Some(Arc::clone(&view));
         }
         Ok(view)
     }
@@ -388,7 +390,7 @@ impl Cluster {
     /// Notifies the subscribers whenever an applied entry changes one of the [`WatchedVersions`].
     /// Runs until the group stops.
     pub(super) async fn publish_applied_versions(self: Arc<Self>) {
-        let mut applied_index_rx = self.machine.subscribe_applied();
+        let mut applied_index_rx = self.state_machine.subscribe_applied();
         loop {
             let cluster = Arc::clone(&self);
             let view_result = match tokio::task::spawn_blocking(move || cluster.local_view()).await

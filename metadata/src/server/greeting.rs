@@ -44,11 +44,11 @@ pub(super) struct GreetedPeer {
     pub(super) greeting: Greeting,
 }
 
-pub(super) async fn greet(
+pub(super) async fn fetch_greeting(
     identity: &LinkIdentity,
     address: &HostPort,
 ) -> Result<GreetedPeer, LinkError> {
-    greet_on_link(&Link::new(
+    fetch_greeting_on_link(&Link::new(
         address.clone(),
         identity.clone(),
         ExpectedPeer::AnyReplica,
@@ -56,8 +56,8 @@ pub(super) async fn greet(
     .await
 }
 
-async fn greet_on_link(link: &Link) -> Result<GreetedPeer, LinkError> {
-    let connection = link.connection().await?;
+async fn fetch_greeting_on_link(link: &Link) -> Result<GreetedPeer, LinkError> {
+    let connection = link.get_or_connect().await?;
     let response = connection
         .request_with_timeout(GREET_TIMEOUT.scaled(), Kind::Identify, 0, |_| Ok(()))
         .await?;
@@ -69,7 +69,7 @@ async fn greet_on_link(link: &Link) -> Result<GreetedPeer, LinkError> {
     };
     let greeting = response.decode().ok_or_else(decode_error)?;
     Ok(GreetedPeer {
-        id: connection.replica,
+        id: connection.replica_id,
         incarnation: connection.incarnation,
         greeting,
     })
@@ -81,7 +81,7 @@ pub(super) async fn wait_for_greeting(identity: &LinkIdentity, address: &HostPor
     // Reuse one link, so that retries back off if the wrong peer responds.
     let link = Link::new(address.clone(), identity.clone(), ExpectedPeer::AnyReplica);
     loop {
-        match greet_on_link(&link).await {
+        match fetch_greeting_on_link(&link).await {
             Ok(GreetedPeer { greeting, .. })
                 if !greeting.is_bootstrapped || !greeting.members.is_empty() =>
             {

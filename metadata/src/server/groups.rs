@@ -6,7 +6,7 @@ use crate::raft::Group;
 use parking_lot::{Mutex, RwLock};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use tenfour_metadata_client::api::cluster::INDEX_GROUPS_MAX;
+use tenfour_metadata_client::api::cluster::METADATA_GROUPS_MAX;
 use tenfour_types::MetaGroupId;
 
 /// The running groups, by id.
@@ -26,7 +26,7 @@ struct AbsentGroups {
     /// Departed groups whose data has been removed.
     cleaned_up_groups: BTreeSet<u16>,
     /// Groups that this replica must start, because their leaders have contacted it as a member.
-    requested_groups: BTreeSet<u16>,
+    groups_to_start: BTreeSet<u16>,
 }
 
 impl Groups {
@@ -52,8 +52,8 @@ impl Groups {
     }
 
     /// Returns the maximum number of groups, including group 0.
-    pub(super) fn capacity() -> usize {
-        usize::from(INDEX_GROUPS_MAX) + 1
+    pub(super) fn max_group_count() -> usize {
+        usize::from(METADATA_GROUPS_MAX) + 1
     }
 
     pub(super) fn cluster_group(&self) -> &Group {
@@ -88,7 +88,7 @@ impl Groups {
         let (group_id, mut absent_groups) = (group.id.0, self.absent_groups.lock());
         absent_groups.departed_groups.remove(&group_id);
         absent_groups.cleaned_up_groups.remove(&group_id);
-        absent_groups.requested_groups.remove(&group_id);
+        absent_groups.groups_to_start.remove(&group_id);
         self.index_groups.write().insert(group_id, Arc::new(group));
     }
 
@@ -96,7 +96,7 @@ impl Groups {
     pub(super) fn remove(&self, group_id: u16) {
         let mut absent_groups = self.absent_groups.lock();
         absent_groups.departed_groups.insert(group_id);
-        absent_groups.requested_groups.remove(&group_id);
+        absent_groups.groups_to_start.remove(&group_id);
         self.index_groups.write().remove(&group_id);
     }
 
@@ -126,7 +126,7 @@ impl Groups {
     /// Requests the start of a group that is not running on this replica. Called when the group's
     /// leader sends this replica a message.
     pub(super) fn request_start(&self, group_id: u16) {
-        self.absent_groups.lock().requested_groups.insert(group_id);
+        self.absent_groups.lock().groups_to_start.insert(group_id);
     }
 
     /// Returns the groups passed to `request_start`, except those whose old data is not removed
@@ -138,7 +138,7 @@ impl Groups {
                 || absent_groups.cleaned_up_groups.contains(*group)
         };
         absent_groups
-            .requested_groups
+            .groups_to_start
             .iter()
             .filter(can_start)
             .map(|group| MetaGroupId(*group))

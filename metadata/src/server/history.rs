@@ -12,18 +12,18 @@ use tenfour_placement::{ClusterMap, MapDelta};
 use tenfour_types::{ConfigVersion, Epoch, Wire};
 
 /// Maximum number of deltas retained, for the map and for the config separately.
-const STEPS_MAX: usize = 256;
+const DELTAS_MAX: usize = 256;
 
 /// Deltas between the versions that this replica has seen.
 #[derive(Default)]
-pub(super) struct History {
+pub(super) struct DeltaHistory {
     map: DeltaChain<MapDelta>,
     config: DeltaChain<Delta>,
 }
 
-struct DeltaChain<T>(VecDeque<Step<T>>);
+struct DeltaChain<T>(VecDeque<VersionDelta<T>>);
 
-struct Step<T> {
+struct VersionDelta<T> {
     source_version: u64,
     target_version: u64,
     encoded_len: usize,
@@ -36,10 +36,10 @@ impl<T> Default for DeltaChain<T> {
     }
 }
 
-impl History {
+impl DeltaHistory {
     /// Records a map change. Does nothing if the epoch is unchanged.
     pub(super) fn add_map(&mut self, old: &ClusterMap, new: &ClusterMap) {
-        if old.node_losses != new.node_losses {
+        if old.target_node_tolerance != new.target_node_tolerance {
             // A delta cannot express a change of `node_losses`, so clients fetch the whole map.
             self.map = DeltaChain::default();
         } else if old.epoch != new.epoch {
@@ -91,18 +91,18 @@ impl<T: Serialize> DeltaChain<T> {
         }
         let encoded_len: usize =
             postcard::to_stdvec(&delta).map_or(usize::MAX, |bytes| bytes.len());
-        steps.push_back(Step {
+        steps.push_back(VersionDelta {
             source_version: from_version,
             target_version: to_version,
             encoded_len,
             delta: Arc::new(delta),
         });
-        let total_bytes = |steps: &VecDeque<Step<T>>| {
+        let total_bytes = |steps: &VecDeque<VersionDelta<T>>| {
             steps
                 .iter()
                 .fold(0, |sum: usize, step| sum.saturating_add(step.encoded_len))
         };
-        while steps.len() > STEPS_MAX || total_bytes(steps) > full_bytes / 2 {
+        while steps.len() > DELTAS_MAX || total_bytes(steps) > full_bytes / 2 {
             steps.pop_front();
         }
     }
@@ -155,7 +155,7 @@ mod tests {
 
     #[test]
     fn history_returns_map_deltas_only_for_recent_epochs() {
-        let mut history = History::default();
+        let mut history = DeltaHistory::default();
         for epoch in 1..=50 {
             history.add_map(&map(epoch - 1), &map(epoch));
             history.add_map(&map(epoch), &map(epoch));
@@ -211,7 +211,7 @@ mod tests {
                 ..Config::default()
             }
         };
-        let mut history = History::default();
+        let mut history = DeltaHistory::default();
         for bucket_count in 500..510 {
             history.add_config(
                 &config_with_buckets(bucket_count),

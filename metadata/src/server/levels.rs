@@ -23,7 +23,7 @@ use tenfour_types::{Level, NodeId, Scaled};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The level is raised automatically once no older process has been seen for this long. Every
 /// gateway connects to the leader at least once within this period.
-const QUIET_PERIOD: Duration = Duration::from_secs(60);
+const AUTO_RAISE_DELAY: Duration = Duration::from_secs(60);
 
 /// The feature levels that other processes support, as known to this replica.
 #[derive(Default)]
@@ -88,8 +88,8 @@ impl FeatureLevels {
 pub(super) struct OldClientGuard(Option<Arc<ReplicaCore>>);
 
 impl OldClientGuard {
-    pub(super) fn new(core: &Arc<ReplicaCore>, max_level: Level) -> Self {
-        let guarded_core = (max_level < Level::process_max()).then(|| Arc::clone(core));
+    pub(super) fn new(core: &Arc<ReplicaCore>, client_max_level: Level) -> Self {
+        let guarded_core = (client_max_level < Level::process_max()).then(|| Arc::clone(core));
         if let Some(core) = &guarded_core {
             core.cluster
                 .feature_levels
@@ -156,7 +156,7 @@ pub(super) async fn run(core: Arc<ReplicaCore>) {
             last_blocked_at = Instant::now();
         }
         *core.cluster.feature_levels.blockers.lock() = Some(blockers);
-        if last_blocked_at.elapsed() >= QUIET_PERIOD.scaled() {
+        if last_blocked_at.elapsed() >= AUTO_RAISE_DELAY.scaled() {
             raise_level(&core).await;
         }
     }
@@ -170,7 +170,7 @@ async fn raise_level(core: &ReplicaCore) {
     };
     if core
         .cluster_group()
-        .commit_local(Bytes::from(envelope))
+        .commit_and_wait(Bytes::from(envelope))
         .await
         .is_ok()
     {
@@ -187,7 +187,7 @@ async fn replica_levels(
     for (id, replica) in members.filter(|(id, _)| **id != core.id) {
         let max_level = match core.links.link(*id, replica) {
             Ok(link) => link
-                .connection()
+                .get_or_connect()
                 .await
                 .ok()
                 .map(|connection| connection.max_feature_level),
@@ -200,7 +200,7 @@ async fn replica_levels(
 
 /// Returns the highest feature level that all replicas of a new cluster support, or `None` if one
 /// of them does not respond.
-pub(super) async fn lowest_level(
+pub(super) async fn highest_common_level(
     core: &ReplicaCore,
     members: &BTreeMap<u64, Replica>,
 ) -> Option<Level> {

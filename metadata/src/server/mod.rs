@@ -28,10 +28,10 @@ pub use start::StartError;
 
 use crate::raft::{Group, PeerLinks, RaftTiming, Tables};
 use crate::raft_types::Replica;
-use crate::server::cluster::{Cluster, ClusterView};
+use crate::server::cluster::{ClusterGroupState, ClusterView};
 use crate::server::groups::Groups;
 use crate::server::leader::detector::HeartbeatTimeouts;
-use crate::server::service::export::Exports;
+use crate::server::service::export::ActiveExports;
 use crate::server::service::peers::IncomingSnapshots;
 use crate::store::{Database, Writer};
 use futures::future::BoxFuture;
@@ -177,17 +177,17 @@ pub(crate) struct ReplicaCore {
     /// Configured and discovered addresses of the other replicas.
     other_peers: Vec<HostPort>,
     heartbeat_timeouts: HeartbeatTimeouts,
-    identity: LinkIdentity,
+    link_identity: LinkIdentity,
     hello: Hello,
     links: Arc<PeerLinks>,
     groups: Groups,
     /// The metadata groups known at startup, except group 0.
     startup_groups: Vec<MetaGroupId>,
-    cluster: Arc<Cluster>,
+    cluster: Arc<ClusterGroupState>,
     /// One lock per group, held during a membership change.
     membership_locks: Vec<Mutex<()>>,
     incoming_snapshots: IncomingSnapshots,
-    exports: Exports,
+    exports: ActiveExports,
     split_log_pin: splits::SplitLogPin,
     join_handler: Option<JoinHandler>,
     fatal_error: watch::Sender<Option<String>>,
@@ -242,7 +242,7 @@ impl ReplicaCore {
 
     /// For a group that is not running on this replica, returns whether a split will create it here
     /// from the local copy of its parent. If not, the group can only be copied from other replicas.
-    fn is_created_by_split(&self, view: &ClusterView, group: MetaGroupId) -> bool {
+    fn will_be_created_by_split(&self, view: &ClusterView, group: MetaGroupId) -> bool {
         let may_host = |locations: &Locations| locations.may_host(group, self.id);
         !self.groups.has_departed(group.0) && view.locations.as_ref().is_none_or(may_host)
     }
@@ -276,7 +276,7 @@ impl ReplicaCore {
         task.await;
     }
 
-    fn fail(&self, reason: String) {
+    fn report_fatal_error(&self, reason: String) {
         self.fatal_error.send_if_modified(|fatal_error| {
             let is_first_failure = fatal_error.is_none();
             fatal_error.get_or_insert(reason);
@@ -301,7 +301,7 @@ struct PanicGuard {
 impl Drop for PanicGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.core.fail(format!(
+            self.core.report_fatal_error(format!(
                 "the metadata replica's {} panicked",
                 self.task_name
             ));

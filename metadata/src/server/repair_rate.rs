@@ -56,12 +56,12 @@ impl RepairRate {
     pub(super) fn bytes_per_second(&self) -> Option<u64> {
         // Exclude the idle time before repair started: measure from the last sample that still has
         // the oldest sample's total.
-        let (last_sample, initial_total) = (self.samples.back()?, self.samples.front()?.1);
+        let (last_sample, total_at_window_start) = (self.samples.back()?, self.samples.front()?.1);
         let start_sample = self
             .samples
             .iter()
             .rev()
-            .find(|(_, sample_total)| *sample_total == initial_total)?;
+            .find(|(_, sample_total)| *sample_total == total_at_window_start)?;
         let elapsed = last_sample.0.saturating_duration_since(start_sample.0);
         let repaired_bytes = last_sample.1 - start_sample.1;
         (elapsed >= WINDOW_MIN)

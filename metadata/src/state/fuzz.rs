@@ -9,12 +9,13 @@
 //! any of the input could be decoded.
 
 use super::rows::{
-    self, BucketFence, CompletedRow, CompletedVersionRow, GroupHead, LeaseRow, ManifestHead,
-    PartHead, ReleaseQueueRow, ReplacedRow, UploadRow, VersionRow,
+    self, BucketClosedState, CompletedUploadRow, CompletedVersionRow, GroupHead, LeaseRow,
+    ManifestHead, PartHead, ReleaseQueueRow, ReplacedRow, UploadRow, VersionRow,
 };
 use super::{
-    apply_cluster, apply_index, cluster_config, cluster_map, cluster_overview, init_index,
-    is_stripe_index_consistent, is_usage_consistent, keys, pending_fences, query_index,
+    apply_cluster, apply_object_group_command, cluster_config, cluster_map, cluster_overview,
+    init_object_group_tables, is_stripe_index_consistent, is_usage_consistent, keys,
+    pending_fences, query_object_group,
 };
 use crate::table::{MemoryTable, Overlay};
 use serde::{Serialize, de::DeserializeOwned};
@@ -30,14 +31,14 @@ const GROUP: MetaGroupId = MetaGroupId(1);
 /// to run many inputs per second.
 const STEPS_MAX: usize = 48;
 /// Longest row key that every table backend accepts.
-const KEY_BYTES_MAX: usize = u16::MAX as usize;
+const ROW_KEY_BYTES_MAX: usize = u16::MAX as usize;
 /// The first byte of each step selects a query (`QUERY_TAG`) or a command (`COMMAND_TAG`).
 const QUERY_TAG: u8 = 0;
 const COMMAND_TAG: u8 = 1;
 /// Above these limits, computing a cluster map is too slow for millions of fuzzing runs.
 const PLACEMENT_GROUPS_MAX: u32 = 8;
 const INDEX_GROUPS_MAX: u16 = 4;
-const NODES_MAX: usize = 24;
+const NODES_OR_DISKS_MAX: usize = 24;
 
 /// Runs a sequence of commands and queries against an object metadata group in which leases 1 and 2
 /// have been granted.
@@ -50,12 +51,12 @@ pub fn index_commands(mut bytes: &[u8]) -> bool {
     while let Some((step_tag, rest)) = bytes.split_first().filter(|_| decoded_steps < STEPS_MAX) {
         let remaining = match *step_tag {
             QUERY_TAG => decode_next::<IndexQuery>(rest).map(|(query, rest)| {
-                let response = query_index(&test_group.table, test_group.log_index, &query);
+                let response = query_object_group(&test_group.table, test_group.log_index, &query);
                 assert!(response.is_ok(), "{query:?} returned {response:?}");
                 rest
             }),
             COMMAND_TAG => decode_next::<Envelope<IndexCommand>>(rest).map(|(envelope, rest)| {
-                test_group.send_and_check_retry(&envelope);
+                test_group.apply_and_check_retry(&envelope);
                 rest
             }),
             _ => None,
@@ -90,7 +91,7 @@ pub fn cluster_commands(mut bytes: &[u8]) -> bool {
                 "{command:?} got a different reply when repeated"
             );
         }
-        apply_fences(&mut cluster_tables, &mut test_group);
+        apply_pending_fences(&mut cluster_tables, &mut test_group);
     }
     assert!(cluster_overview(&cluster_tables).is_ok() && cluster_config(&cluster_tables).is_ok());
     decoded_steps > 0
@@ -108,14 +109,15 @@ fn is_too_slow_to_fuzz(command: &ClusterCommand, cluster_tables: &MemoryTable) -
         ClusterCommand::Bootstrap { index_groups, .. } => *index_groups > INDEX_GROUPS_MAX,
         ClusterCommand::RegisterNode { disks, .. } => {
             let map = cluster_map(cluster_tables).unwrap_or_default();
-            map.nodes.len() > NODES_MAX || map.disks.len() + disks.len() > NODES_MAX
+            map.nodes.len() > NODES_OR_DISKS_MAX
+                || map.disks.len() + disks.len() > NODES_OR_DISKS_MAX
         }
         _ => false,
     }
 }
 
 /// Applies group 1's pending fences to its tables, as the leader of group 0 does.
-fn apply_fences(cluster_tables: &mut MemoryTable, test_group: &mut TestGroup) {
+fn apply_pending_fences(cluster_tables: &mut MemoryTable, test_group: &mut TestGroup) {
     let fences = pending_fences(cluster_tables, GROUP, usize::MAX).unwrap_or_default();
     let Some(last_fence) = fences.last().map(|(number, _)| *number) else {
         return;
@@ -141,7 +143,7 @@ struct TestGroup {
 impl TestGroup {
     fn new() -> Self {
         let mut table = MemoryTable::default();
-        assert!(init_index(&mut table, GROUP).is_ok());
+        assert!(init_object_group_tables(&mut table, GROUP).is_ok());
         Self {
             table,
             log_index: 0,
@@ -159,7 +161,7 @@ impl TestGroup {
             fence,
         };
         let reply = self
-            .send(&Envelope {
+            .apply_command(&Envelope {
                 id,
                 config: ConfigVersion(0),
                 command,
@@ -173,24 +175,24 @@ impl TestGroup {
 
     /// Applies a command. If it is a client command that is deduplicated by its id, and it
     /// succeeds, checks that repeating it returns the same reply and writes no rows.
-    fn send_and_check_retry(&mut self, envelope: &Envelope<IndexCommand>) {
-        let (first_reply, _) = self.send(envelope);
-        let is_client_command = !matches!(
+    fn apply_and_check_retry(&mut self, envelope: &Envelope<IndexCommand>) {
+        let (first_reply, _) = self.apply_command(envelope);
+        let is_deduplicated = !matches!(
             envelope.command,
             IndexCommand::Fence { .. }
                 | IndexCommand::Watermark { .. }
-                | IndexCommand::IndexStripes { .. }
+                | IndexCommand::BuildStripeIndex { .. }
                 | IndexCommand::CountUsage { .. }
                 | IndexCommand::CountShapes { .. }
                 | IndexCommand::ChangeReplicationQueue { .. }
                 | IndexCommand::ClearImport { .. }
                 | IndexCommand::RecordImport { .. }
-                | IndexCommand::CountLeavingUsage { .. }
+                | IndexCommand::CountUsageMovingToChild { .. }
                 | IndexCommand::Trim { .. }
         );
-        if is_client_command && first_reply.is_ok() {
+        if is_deduplicated && first_reply.is_ok() {
             assert_eq!(
-                self.send(envelope),
+                self.apply_command(envelope),
                 (first_reply, 0),
                 "{envelope:?} sent twice"
             );
@@ -198,15 +200,15 @@ impl TestGroup {
     }
 
     /// Applies a command as the next log entry. Returns the reply and the number of rows written.
-    fn send(&mut self, envelope: &Envelope<IndexCommand>) -> (IndexReply, usize) {
+    fn apply_command(&mut self, envelope: &Envelope<IndexCommand>) -> (IndexReply, usize) {
         self.log_index += 1;
         let mut overlay = Overlay::new(&self.table);
-        let reply = apply_index(&mut overlay, self.log_index, envelope);
+        let reply = apply_object_group_command(&mut overlay, self.log_index, envelope);
         let Ok(reply) = reply else {
             panic!("{envelope:?} corrupted the table: {reply:?}")
         };
         let changes = overlay.into_changes();
-        let is_valid_key = |key: &[u8]| (1..=KEY_BYTES_MAX).contains(&key.len());
+        let is_valid_key = |key: &[u8]| (1..=ROW_KEY_BYTES_MAX).contains(&key.len());
         assert!(
             changes.iter().all(|(_, key, _)| is_valid_key(key)),
             "{envelope:?} wrote a key that the stores do not accept"
@@ -222,13 +224,18 @@ pub fn rows(bytes: &[u8]) -> bool {
     let checks: [fn(&[u8]) -> bool; 18] = [
         round_trips::<GroupHead>,
         round_trips::<LeaseRow>,
-        round_trips::<BucketFence>,
+        round_trips::<BucketClosedState>,
         round_trips::<UploadRow>,
-        round_trips::<CompletedRow>,
+        round_trips::<CompletedUploadRow>,
         round_trips::<ReplacedRow>,
         round_trips::<ReleaseQueueRow>,
-        |bytes| round_trips::<Manifest>(bytes) && rows::decode_head::<ManifestHead>(bytes).is_ok(),
-        |bytes| round_trips::<Part>(bytes) && rows::decode_head::<PartHead>(bytes).is_ok(),
+        |bytes| {
+            round_trips::<Manifest>(bytes)
+                && rows::decode_leading_fields::<ManifestHead>(bytes).is_ok()
+        },
+        |bytes| {
+            round_trips::<Part>(bytes) && rows::decode_leading_fields::<PartHead>(bytes).is_ok()
+        },
         round_trips::<StripeRow>,
         round_trips::<User>,
         check_move_key,
@@ -286,9 +293,9 @@ fn check_version_row(bytes: &[u8]) -> bool {
     };
     let encoded = row.encode().unwrap_or_default();
     assert_eq!(VersionRow::decode(&encoded).ok().as_ref(), Some(&row));
-    let manifest_header = VersionRow::decode_head(bytes).ok();
+    let decoded_head = VersionRow::decode_head(bytes).ok();
     assert_eq!(
-        manifest_header,
+        decoded_head,
         Some((row.attributes, ManifestHead::from_manifest(&row.manifest)))
     );
     true
@@ -417,13 +424,13 @@ mod tests {
                 key,
                 version,
                 conditions,
-                marker: delete_marker,
+                marker_params: delete_marker,
                 deleted_ms,
                 bypass_governance,
             };
             command_step(sequence, delete_version)
         };
-        let change_step = |sequence, change| {
+        let change_attributes_step = |sequence, change| {
             let (bucket, key, version, notification) =
                 (BUCKET, key("k"), Some(VersionRef::Null), None);
             command_step(
@@ -452,9 +459,9 @@ mod tests {
                 with_tags: true,
             }
         };
-        let reserved_bucket_id = BucketId(BUCKET.0 | 1 << 62);
+        let bucket_id_with_flag_bit = BucketId(BUCKET.0 | 1 << 62);
         let list_request = ListRequest {
-            bucket: reserved_bucket_id,
+            bucket: bucket_id_with_flag_bit,
             prefix: String::new(),
             delimiter: None,
             after: None,
@@ -473,9 +480,9 @@ mod tests {
                 },
             ),
             delete_step(5, Some(VersionRef::Id(first_version)), false),
-            change_step(6, AttributeChange::Tags(vec![("c".into(), "d".into())])),
-            change_step(7, AttributeChange::LegalHold(true)),
-            change_step(
+            change_attributes_step(6, AttributeChange::Tags(vec![("c".into(), "d".into())])),
+            change_attributes_step(7, AttributeChange::LegalHold(true)),
+            change_attributes_step(
                 8,
                 AttributeChange::Retention {
                     retention: None,
@@ -490,7 +497,7 @@ mod tests {
                 Some(("k".into(), Some(VersionRef::Id(first_version)))),
             ))),
             query_step(&IndexQuery::Versions(versions_request(
-                reserved_bucket_id,
+                bucket_id_with_flag_bit,
                 None,
                 Some(("j".into(), Some(VersionRef::Null))),
             ))),
@@ -525,7 +532,7 @@ mod tests {
             command_step(
                 11,
                 IndexCommand::RemoveEvents {
-                    target: "queue".into(),
+                    notification_target: "queue".into(),
                     below: 3,
                     error: "away".into(),
                     dropped: vec![1],
@@ -554,7 +561,7 @@ mod tests {
             let version_params = new_version(Attributes::default(), EventKind::Complete);
             command_step(
                 sequence,
-                IndexCommand::CompleteVersion {
+                IndexCommand::CompleteVersionedUpload {
                     bucket,
                     key,
                     upload,
@@ -760,7 +767,7 @@ mod tests {
         ]);
         let selectors = vec![
             StripeSelector::Group(PlacementGroupId(0)),
-            StripeSelector::OverrideFrom(PlacementGroupId(0), slot_move.index),
+            StripeSelector::OverridesOfSlot(PlacementGroupId(0), slot_move.index),
         ];
         let stripe_listing_seed = concat_steps(&[
             fence_step(
@@ -772,10 +779,10 @@ mod tests {
             ),
             fence_step(4, Fence::Epoch(Epoch(2))),
             put_step(1, "k", 5),
-            command_step(0, IndexCommand::IndexStripes { limit: 1 }),
+            command_step(0, IndexCommand::BuildStripeIndex { limit: 1 }),
             put_step(2, "l", 5),
-            command_step(0, IndexCommand::IndexStripes { limit: 9 }),
-            query_step(&IndexQuery::StripesAt {
+            command_step(0, IndexCommand::BuildStripeIndex { limit: 9 }),
+            query_step(&IndexQuery::StripesMatching {
                 selectors,
                 after: None,
                 limit: 9,
@@ -847,10 +854,10 @@ mod tests {
                 },
             ),
         ]);
-        // Regression test: a client can send any fence. A `Fence::Slots` with too few key slots
+        // Regression test: a client can send any fence. A `Fence::KeySlotOwners` with too few key slots
         // used to stop every replica.
-        let short_slots_seed = concat_steps(&[
-            fence_step(3, Fence::Slots(vec![GROUP])),
+        let too_few_key_slots_seed = concat_steps(&[
+            fence_step(3, Fence::KeySlotOwners(vec![GROUP])),
             put_step(1, "k", 5),
         ]);
         let preconditions = [
@@ -875,7 +882,7 @@ mod tests {
             ("spread", spread_shards_seed),
             ("listed", stripe_listing_seed),
             ("fates", stripe_states_seed),
-            ("short-slots", short_slots_seed),
+            ("short-slots", too_few_key_slots_seed),
             ("conditions", concat_steps(&condition_steps)),
             ("versions", versions_seed()),
             ("completed-version", completed_version_seed()),
@@ -886,7 +893,7 @@ mod tests {
     }
 
     #[test]
-    fn cluster_group_handles_any_input_and_its_fences_apply() {
+    fn cluster_group_handles_any_input_and_object_group_accepts_its_fences() {
         let mut sequence = 0;
         let mut encode = |command: ClusterCommand| {
             sequence += 1;
@@ -1047,7 +1054,7 @@ mod tests {
                 to: NodeId(4),
             }),
             encode(ClusterCommand::DrainNode { node: NodeId(1) }),
-            encode(ClusterCommand::CloseNode { node: NodeId(2) }),
+            encode(ClusterCommand::CloseNodeToWrites { node: NodeId(2) }),
             encode(ClusterCommand::RemoveNode { node: NodeId(2) }),
         ]);
         let name = BucketName::new("vault").unwrap();
@@ -1098,7 +1105,7 @@ mod tests {
             }
             .to_string(),
         );
-        let documents = vec![(Quota::user_document("root"), quota)];
+        let documents = vec![(Quota::user_document_name("root"), quota)];
         let create_bucket = |name| {
             let name = BucketName::new(name).unwrap();
             ClusterCommand::CreateBucket {
@@ -1148,13 +1155,14 @@ mod tests {
 
     #[test]
     fn rows_and_keys_round_trip() {
-        fn encode_with_selector<T: Serialize>(kind: u8, row: &T) -> Vec<u8> {
-            [vec![kind], rows::encode(row).unwrap()].concat()
+        fn encode_with_selector<T: Serialize>(selector_byte: u8, row: &T) -> Vec<u8> {
+            [vec![selector_byte], rows::encode(row).unwrap()].concat()
         }
-        let prefix_with_selector = |kind: u8, key: Vec<u8>| [vec![kind], key].concat();
-        let version = id(70_000, 12);
+        let prefix_with_selector =
+            |selector_byte: u8, key: Vec<u8>| [vec![selector_byte], key].concat();
+        let command_id = id(70_000, 12);
         let manifest = manifest(
-            version,
+            command_id,
             5,
             ETag {
                 parts: Some(2),
@@ -1163,7 +1171,7 @@ mod tests {
             Body::Extents(Vec::new()),
         );
         let IndexCommand::PutPart { part, stripes, .. } =
-            part_command(version, "k", UploadId(version), 3, 9)
+            part_command(command_id, "k", UploadId(command_id), 3, 9)
         else {
             unreachable!()
         };
@@ -1174,7 +1182,7 @@ mod tests {
             manifest: manifest.clone(),
         };
         let released_parts = rows::ReleaseItem::Parts {
-            upload: UploadId(version),
+            upload: UploadId(command_id),
             numbers: vec![1, 300],
         };
         let lease_row = LeaseRow {
@@ -1187,8 +1195,8 @@ mod tests {
             checksum: None,
             headers: Headers::default(),
         };
-        let completed_row = CompletedRow {
-            version,
+        let completed_row = CompletedUploadRow {
+            version: command_id,
             etag: etag(7),
         };
         let attributes = Attributes {
@@ -1232,7 +1240,7 @@ mod tests {
             ("lease", encode_with_selector(1, &lease_row)),
             (
                 "bucket-fence",
-                encode_with_selector(2, &BucketFence::Removed),
+                encode_with_selector(2, &BucketClosedState::Removed),
             ),
             ("upload", encode_with_selector(3, &upload_row)),
             ("completed", encode_with_selector(4, &completed_row)),
@@ -1261,12 +1269,12 @@ mod tests {
                 "upload-key",
                 prefix_with_selector(
                     12,
-                    keys::upload(upload_tag::OPEN, BUCKET, "a\0b", UploadId(version)),
+                    keys::upload(upload_tag::OPEN, BUCKET, "a\0b", UploadId(command_id)),
                 ),
             ),
             (
                 "command-key",
-                prefix_with_selector(13, keys::command(version)),
+                prefix_with_selector(13, keys::command(command_id)),
             ),
             (
                 "version",

@@ -17,16 +17,16 @@ use tenfour_types::{
 /// key is the tag, or the key of a row whose value is empty.
 pub(super) mod tag {
     /// Groups 1..n: the `GroupHead`.
-    pub(in crate::state) const HEAD: u8 = 1;
+    pub(in crate::state) const GROUP_HEAD: u8 = 1;
     /// Groups 1..n: the metadata group that owns each key slot, two bytes per slot.
-    pub(in crate::state) const SLOTS: u8 = 2;
+    pub(in crate::state) const KEY_SLOT_OWNERS: u8 = 2;
     /// Groups 1..n: lease → `LeaseRow`.
     pub(in crate::state) const LEASE: u8 = 3;
-    /// Groups 1..n: bucket → `BucketFence`.
+    /// Groups 1..n: bucket → `BucketClosedState`.
     pub(in crate::state) const BUCKET_FENCE: u8 = 4;
     /// Groups 1..n: epoch, placement group, shard index → the old and new disk of a placement group
     /// slot that moved in that epoch.
-    pub(in crate::state) const MOVE: u8 = 5;
+    pub(in crate::state) const PLACEMENT_SLOT_MOVE: u8 = 5;
     /// Groups 1..n: the epochs whose slot moves are still stored.
     pub(in crate::state) const MOVE_EPOCHS: u8 = 6;
     /// Groups 1..n: a stripe that has overrides (shards stored outside their assigned disks).
@@ -42,22 +42,22 @@ pub(super) mod tag {
     /// Groups 1..n: event target, event number → undelivered `Event`.
     pub(in crate::state) const EVENT: u8 = 12;
     /// Groups 1..n: the `EventOutbox` (event counter and per-target backlogs).
-    pub(in crate::state) const OUTBOX: u8 = 13;
+    pub(in crate::state) const EVENT_OUTBOX: u8 = 13;
     /// Groups 1..n: the `LifecycleScanProgress`.
     pub(in crate::state) const LIFECYCLE: u8 = 14;
     /// Groups 1..n: bucket → `BucketUsage`.
     pub(in crate::state) const USAGE: u8 = 15;
-    /// Groups 1..n: the `CountProgress` of the usage backfill.
-    pub(in crate::state) const COUNT_PROGRESS: u8 = 16;
+    /// Groups 1..n: the `UsageBackfillProgress` of the usage backfill.
+    pub(in crate::state) const USAGE_BACKFILL_PROGRESS: u8 = 16;
     /// Groups 1..n: the `LeavingKeys` of a pending split.
     pub(in crate::state) const LEAVING_KEYS: u8 = 17;
     /// Groups 1..n: bucket → `BucketUsage` of the keys that a split moves or has moved.
     pub(in crate::state) const LEAVING_USAGE: u8 = 18;
-    /// Groups 1..n: the `CountProgress` of the keys that a pending split will move.
+    /// Groups 1..n: the `UsageBackfillProgress` of the keys that a pending split will move.
     pub(in crate::state) const LEAVING_COUNT_PROGRESS: u8 = 19;
     /// Groups 1..n: the config version at which the last split reassigned key slots; absent before
     /// the first split.
-    pub(in crate::state) const GROUPING_VERSION: u8 = 20;
+    pub(in crate::state) const LAST_SPLIT_VERSION: u8 = 20;
     /// Groups 1..n: the groups that this group was split from. This group may reference their
     /// stripes.
     pub(in crate::state) const ANCESTORS: u8 = 21;
@@ -65,7 +65,7 @@ pub(super) mod tag {
     /// deleted.
     pub(in crate::state) const TRIM: u8 = 22;
     /// Groups 1..n: child group → log index of the split.
-    pub(in crate::state) const SPLIT_AT: u8 = 23;
+    pub(in crate::state) const SPLIT_LOG_INDEX: u8 = 23;
     /// Groups 1..n: the counts of stripes by shape (`ShapeCounter`).
     pub(in crate::state) const SHAPES: u8 = 24;
     /// Groups 1..n: manifest version, pin id → (empty). A pin keeps an overwritten or deleted
@@ -77,7 +77,7 @@ pub(super) mod tag {
     pub(in crate::state) const IMPORT: u8 = 30;
 
     /// Group 0: the `ClusterIdentity`.
-    pub(in crate::state) const IDENTITY: u8 = 32;
+    pub(in crate::state) const CLUSTER_IDENTITY: u8 = 32;
     /// Group 0: `Counters`.
     pub(in crate::state) const COUNTERS: u8 = 33;
     /// Group 0: the `ClusterMap`.
@@ -91,7 +91,7 @@ pub(super) mod tag {
     /// Group 0: fence number → `Fence`.
     pub(in crate::state) const FENCE: u8 = 38;
     /// Group 0: metadata group → the last fence that the group has committed.
-    pub(in crate::state) const FENCE_DONE: u8 = 39;
+    pub(in crate::state) const LAST_COMMITTED_FENCE: u8 = 39;
     /// Group 0: reply sequence number → id of the command whose reply is stored. Used to evict the
     /// oldest reply.
     pub(in crate::state) const REPLY_ORDER: u8 = 40;
@@ -99,7 +99,7 @@ pub(super) mod tag {
     pub(in crate::state) const REPLACED_DISK: u8 = 41;
     /// Group 0: placement group, shard index → the epoch of the slot's last move. Kept until the
     /// slot is repaired.
-    pub(in crate::state) const SLOT_MOVED: u8 = 42;
+    pub(in crate::state) const SLOT_MOVE_EPOCH: u8 = 42;
     /// Group 0: the `StateMark`.
     pub(in crate::state) const STATE_MARK: u8 = 43;
     /// Group 0: the cluster feature level; absent at the lowest level.
@@ -126,12 +126,12 @@ pub(super) mod tag {
     pub(in crate::state) const IDENTITIES_REVISION: u8 = 55;
     /// Group 0: bucket → the revision of its quota shares, if it has had a quota.
     pub(in crate::state) const QUOTA_SHARES_REVISION: u8 = 56;
-    /// Group 0: the `SlotAssignment`, after the first split.
+    /// Group 0: the `KeySlotAssignment`, after the first split.
     pub(in crate::state) const SLOT_ASSIGNMENT: u8 = 57;
     /// Group 0: the split in progress.
     pub(in crate::state) const SPLIT: u8 = 58;
     /// Group 0: the object count above which a metadata group is split.
-    pub(in crate::state) const OBJECTS_MAX: u8 = 59;
+    pub(in crate::state) const SPLIT_THRESHOLD: u8 = 59;
     /// Group 0: the `FullBackups`.
     pub(in crate::state) const FULL_BACKUPS: u8 = 60;
     /// Group 0: the `Locations` (which replicas host each group); absent while all replicas host
@@ -140,7 +140,7 @@ pub(super) mod tag {
     /// Group 0: config version → the `ConfigKey`s that changed in that version.
     pub(in crate::state) const CONFIG_LOG: u8 = 70;
     /// Group 0: the number of entries in the cluster configuration.
-    pub(in crate::state) const ENTRY_COUNT: u8 = 71;
+    pub(in crate::state) const CONFIG_ENTRY_COUNT: u8 = 71;
     /// Group 0: bucket id → bucket name.
     pub(in crate::state) const BUCKET_ID: u8 = 72;
     /// Group 0: access key → the `OwnerUsage` of that user's buckets.
@@ -187,11 +187,11 @@ pub(super) fn bucket_fence(bucket: BucketId) -> Vec<u8> {
 
 /// Key of the log index at which `child` was split off.
 pub(super) fn split_at(child: MetaGroupId) -> Vec<u8> {
-    tagged_key(tag::SPLIT_AT, &child.0.to_be_bytes())
+    tagged_key(tag::SPLIT_LOG_INDEX, &child.0.to_be_bytes())
 }
 
-pub(super) fn fence_done(group: MetaGroupId) -> Vec<u8> {
-    tagged_key(tag::FENCE_DONE, &group.0.to_be_bytes())
+pub(super) fn last_committed_fence(group: MetaGroupId) -> Vec<u8> {
+    tagged_key(tag::LAST_COMMITTED_FENCE, &group.0.to_be_bytes())
 }
 
 pub(super) fn replaced_disk(disk: DiskId) -> Vec<u8> {
@@ -199,7 +199,7 @@ pub(super) fn replaced_disk(disk: DiskId) -> Vec<u8> {
 }
 
 pub(super) fn slot_moved(group: PlacementGroupId, shard_index: ShardIndex) -> Vec<u8> {
-    let mut key = tagged_key(tag::SLOT_MOVED, &group.0.to_be_bytes());
+    let mut key = tagged_key(tag::SLOT_MOVE_EPOCH, &group.0.to_be_bytes());
     key.push(u8::from(shard_index));
     key
 }
@@ -234,8 +234,8 @@ pub(super) fn parse_overridden(key: &[u8]) -> Option<StripeId> {
 pub(super) fn stripe_index(selector: StripeSelector, stripe: Option<StripeId>) -> Vec<u8> {
     let (kind, group_or_disk_id, shard_index) = match selector {
         StripeSelector::Group(group) => (0, group.0, None),
-        StripeSelector::OverrideFrom(group, index) => (1, group.0, Some(index)),
-        StripeSelector::OverrideOn(disk) => (2, disk.0, None),
+        StripeSelector::OverridesOfSlot(group, index) => (1, group.0, Some(index)),
+        StripeSelector::OverridesToDisk(disk) => (2, disk.0, None),
     };
     let mut key = tagged_key(tag::STRIPE_INDEX, &[kind]);
     key.extend(group_or_disk_id.to_be_bytes());
@@ -259,14 +259,17 @@ pub(super) fn parse_stripe_index(key: &[u8]) -> Option<(StripeSelector, StripeId
         1 => {
             let (&index, rest) = rest.split_first()?;
             (
-                StripeSelector::OverrideFrom(
+                StripeSelector::OverridesOfSlot(
                     PlacementGroupId(group_or_disk_id),
                     ShardIndex::try_from(index).ok()?,
                 ),
                 rest,
             )
         }
-        2 => (StripeSelector::OverrideOn(DiskId(group_or_disk_id)), rest),
+        2 => (
+            StripeSelector::OverridesToDisk(DiskId(group_or_disk_id)),
+            rest,
+        ),
         _ => return None,
     };
     Some((
@@ -282,7 +285,7 @@ pub(super) fn moves(
     group: Option<PlacementGroupId>,
     shard_index: Option<ShardIndex>,
 ) -> Vec<u8> {
-    let mut key = state_number(tag::MOVE, epoch.0);
+    let mut key = state_number(tag::PLACEMENT_SLOT_MOVE, epoch.0);
     key.extend(group.into_iter().flat_map(|group| group.0.to_be_bytes()));
     key.extend(shard_index.map(u8::from));
     key
@@ -290,7 +293,7 @@ pub(super) fn moves(
 
 /// The inverse of [`moves`], for a complete key.
 pub(super) fn parse_move(key: &[u8]) -> Option<(Epoch, PlacementGroupId, ShardIndex)> {
-    let (&tag::MOVE, rest) = key.split_first()? else {
+    let (&tag::PLACEMENT_SLOT_MOVE, rest) = key.split_first()? else {
         return None;
     };
     let (&epoch_bytes, rest) = rest.split_first_chunk::<8>()?;
@@ -395,12 +398,12 @@ pub(super) fn parse_noncurrent(row_key: &[u8]) -> Option<String> {
 }
 
 /// Key of the row that points to an object's null version while that version is noncurrent.
-pub(super) fn null_version(bucket: BucketId, key: &str) -> Vec<u8> {
+pub(super) fn null_version_pointer(bucket: BucketId, key: &str) -> Vec<u8> {
     object(BucketId(bucket.0 | POINTER_BIT), key)
 }
 
 /// Key of the row that points to an imported version while that version is noncurrent.
-pub(super) fn foreign_version(bucket: BucketId, key: &str, id: ForeignId) -> Vec<u8> {
+pub(super) fn imported_version_pointer(bucket: BucketId, key: &str, id: ForeignId) -> Vec<u8> {
     let mut row_key = noncurrent_of_key(BucketId(bucket.0 | POINTER_BIT), key);
     row_key.extend_from_slice(id.as_str().as_bytes());
     row_key
@@ -537,7 +540,7 @@ pub(super) fn part(upload: UploadId, number: u32) -> Vec<u8> {
 
 /// Key of an item in the release queue, added by command `id` at `log_index`. `ordinal`
 /// distinguishes several items of one command.
-pub(super) fn released(log_index: u64, id: CommandId, ordinal: u8) -> Vec<u8> {
+pub(super) fn release_queue_item(log_index: u64, id: CommandId, ordinal: u8) -> Vec<u8> {
     let mut row_key = Vec::with_capacity(25);
     row_key.extend_from_slice(&log_index.to_be_bytes());
     row_key.extend_from_slice(&command(id));
@@ -545,7 +548,7 @@ pub(super) fn released(log_index: u64, id: CommandId, ordinal: u8) -> Vec<u8> {
     row_key
 }
 
-/// Extracts the log index from a [`released`] key.
+/// Extracts the log index from a [`release_queue_item`] key.
 pub(super) fn parse_release_log_index(key: &[u8]) -> Option<u64> {
     key.first_chunk::<8>()
         .map(|index_bytes| u64::from_be_bytes(*index_bytes))

@@ -14,10 +14,10 @@ use tenfour_metadata_client::api::index::{STRIPES_MAX, Watermark};
 
 /// Format version of all rows; part of the on-disk format. For `Manifest` and `StripeRow`, the row
 /// encoding is identical to the type's own wire encoding.
-const ROW_VERSION: u8 = 1;
+const ROW_FORMAT_VERSION: u8 = 1;
 /// Format version of a row that has attributes before its manifest. Part of the on-disk format from
 /// cluster feature level 3 on.
-const ROW_WITH_ATTRIBUTES_VERSION: u8 = 2;
+const ROW_WITH_ATTRIBUTES_FORMAT_VERSION: u8 = 2;
 /// Attributes stored by an older release lack the newer trailing fields. If decoding them fails, it
 /// is retried with this many zero bytes appended, so that the missing fields decode as empty.
 const ATTRIBUTES_PADDING_BYTES: usize = 64;
@@ -60,7 +60,7 @@ pub(super) struct LeaseRow {
 
 /// Why a bucket rejects commits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) enum BucketFence {
+pub(super) enum BucketClosedState {
     Closed,
     Removed,
 }
@@ -75,16 +75,16 @@ pub(super) struct UploadRow {
 
 /// The result of a completed upload.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) struct CompletedRow {
+pub(super) struct CompletedUploadRow {
     pub(super) version: CommandId,
     pub(super) etag: ETag,
 }
 
 /// The result of a completed upload, with the id of the object version that it created. Written
-/// from cluster feature level 3 on. Its encoding starts with a `CompletedRow`.
+/// from cluster feature level 3 on. Its encoding starts with a `CompletedUploadRow`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct CompletedVersionRow {
-    pub(super) completed: CompletedRow,
+    pub(super) completed: CompletedUploadRow,
     pub(super) id: VersionId,
 }
 
@@ -186,7 +186,7 @@ impl VersionRow {
         let attribute_bytes = postcard::to_stdvec(&self.attributes).map_err(encode_error)?;
         postcard::to_extend(
             &(attribute_bytes, &self.manifest),
-            vec![ROW_WITH_ATTRIBUTES_VERSION],
+            vec![ROW_WITH_ATTRIBUTES_FORMAT_VERSION],
         )
         .map_err(encode_error)
     }
@@ -227,8 +227,8 @@ impl VersionRow {
 /// Splits a version row into its attributes and the encoded manifest.
 fn split_version_row(bytes: &[u8]) -> Result<(Attributes, &[u8]), TableError> {
     match bytes.split_first() {
-        Some((&ROW_VERSION, manifest_bytes)) => Ok((Attributes::default(), manifest_bytes)),
-        Some((&ROW_WITH_ATTRIBUTES_VERSION, rest)) => {
+        Some((&ROW_FORMAT_VERSION, manifest_bytes)) => Ok((Attributes::default(), manifest_bytes)),
+        Some((&ROW_WITH_ATTRIBUTES_FORMAT_VERSION, rest)) => {
             let (attribute_bytes, manifest_bytes): (&[u8], _) =
                 postcard::take_from_bytes(rest).map_err(|_| decode_error::<Attributes>())?;
             let decode_result =
@@ -248,7 +248,7 @@ fn split_version_row(bytes: &[u8]) -> Result<(Attributes, &[u8]), TableError> {
 
 pub(super) fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, TableError> {
     let mut out = Vec::with_capacity(64);
-    out.push(ROW_VERSION);
+    out.push(ROW_FORMAT_VERSION);
     postcard::to_extend(value, out).map_err(encode_error)
 }
 
@@ -259,7 +259,7 @@ fn encode_error(error: postcard::Error) -> TableError {
 
 pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, TableError> {
     match bytes.split_first() {
-        Some((&ROW_VERSION, body)) => match postcard::take_from_bytes(body) {
+        Some((&ROW_FORMAT_VERSION, body)) => match postcard::take_from_bytes(body) {
             Ok((value, [])) => Ok(value),
             _ => Err(decode_error::<T>()),
         },
@@ -268,9 +268,9 @@ pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, TableError>
 }
 
 /// Decodes only the leading fields of a row.
-pub(super) fn decode_head<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, TableError> {
+pub(super) fn decode_leading_fields<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, TableError> {
     match bytes.split_first() {
-        Some((&ROW_VERSION, body)) => postcard::take_from_bytes(body)
+        Some((&ROW_FORMAT_VERSION, body)) => postcard::take_from_bytes(body)
             .map(|(value, _)| value)
             .map_err(|_| decode_error::<T>()),
         _ => Err(decode_error::<T>()),
@@ -324,10 +324,15 @@ pub(super) fn scan_prefix(
 
 impl GroupHead {
     pub(super) fn load(table: &dyn Table) -> Result<Self, TableError> {
-        Ok(get(table, Space::State, &keys::state(keys::tag::HEAD))?.unwrap_or_default())
+        Ok(get(table, Space::State, &keys::state(keys::tag::GROUP_HEAD))?.unwrap_or_default())
     }
     pub(super) fn save(&self, table: &mut dyn TableMut) -> Result<(), TableError> {
-        put(table, Space::State, keys::state(keys::tag::HEAD), self)
+        put(
+            table,
+            Space::State,
+            keys::state(keys::tag::GROUP_HEAD),
+            self,
+        )
     }
 }
 

@@ -12,7 +12,7 @@ use crate::store::archive::Segments;
 use crate::store::checksum::{CRC_BYTES, checksum};
 use crate::store::loaded::{Departure, LoadedLog};
 use crate::store::lock::wait_until_unlocked;
-use crate::store::mark::Marks;
+use crate::store::mark::MarksFile;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
@@ -21,12 +21,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tenfour_types::limits::SLED_VALUE_BYTES_MAX;
 
-const SEGMENT_BYTES: usize = 16 << 20;
+const SLED_SEGMENT_BYTES: usize = 16 << 20;
 const CACHE_BYTES: u64 = 16 << 20;
 /// Maximum number of an entry's bytes stored in one sled value. Leaves space for the key, the CRC
 /// and sled's own headers.
 pub(crate) const CHUNK_BYTES: usize = SLED_VALUE_BYTES_MAX - 64;
-const KEY_BYTES: usize = 12;
+const ENTRY_KEY_BYTES: usize = 12;
 
 /// Key suffix of the record that holds a group's vote.
 const VOTE_RECORD: u8 = b'v';
@@ -52,7 +52,7 @@ impl Database {
     /// return. Blocks on I/O, and waits if a previous process or handle still holds sled's file
     /// lock.
     pub(crate) fn open(dir: &Path) -> Result<Self, StoreError> {
-        let io_error = |reason: String| StoreError::Failed {
+        let io_error = |reason: String| StoreError::Io {
             dir: dir.to_owned(),
             reason,
         };
@@ -60,11 +60,12 @@ impl Database {
             dir: dir.to_owned(),
             reason,
         };
-        tenfour_metadata_client::dir::create(dir).map_err(|error| io_error(error.to_string()))?;
+        tenfour_metadata_client::dir::create_durably(dir)
+            .map_err(|error| io_error(error.to_string()))?;
         wait_until_unlocked(&dir.join("db"));
         let config = sled::Config::default()
             .path(dir)
-            .segment_size(SEGMENT_BYTES)
+            .segment_size(SLED_SEGMENT_BYTES)
             .cache_capacity(CACHE_BYTES)
             .flush_every_ms(None)
             .print_profile_on_drop(false);
@@ -93,7 +94,7 @@ impl Database {
             dir: dir.to_owned(),
             archive,
         };
-        database.persist()?;
+        database.flush_and_sync()?;
         database.check_no_blobs()?;
         // sled does not sync its configuration file, without which the database is unreadable after
         // a power failure.
@@ -108,7 +109,7 @@ impl Database {
 
     /// Makes all writes durable: flushes sled, then calls `fdatasync`, which sled itself does not
     /// call.
-    pub(crate) fn persist(&self) -> Result<(), StoreError> {
+    pub(crate) fn flush_and_sync(&self) -> Result<(), StoreError> {
         self.db.flush().map_err(|error| self.sled_error(&error))?;
         self.file
             .sync_data()
@@ -134,7 +135,7 @@ impl Database {
 
     /// Returns the sled handle, because metadata group 0 stores its tables in this database too.
     /// Also returns a function that syncs the database file, to be called after a flush.
-    pub(crate) fn shared_handle(
+    pub(crate) fn sled_handle_and_sync_fn(
         self: &Arc<Self>,
     ) -> (sled::Db, Arc<dyn Fn() -> io::Result<()> + Send + Sync>) {
         let database = Arc::clone(self);
@@ -146,8 +147,8 @@ impl Database {
         &self.archive
     }
 
-    pub(super) fn open_marks(&self) -> io::Result<Marks> {
-        Marks::open(&self.dir)
+    pub(super) fn open_marks(&self) -> io::Result<MarksFile> {
+        MarksFile::open(&self.dir)
     }
 
     /// Fails if `blobs/` is not empty. sled stores oversized values there as separate files, and
@@ -167,7 +168,7 @@ impl Database {
         }
     }
 
-    /// Writes an entry. It is not durable until [`Database::persist`] returns.
+    /// Writes an entry. It is not durable until [`Database::flush_and_sync`] returns.
     pub(crate) fn put_entry(&self, group: u16, index: u64, bytes: &[u8]) -> Result<(), StoreError> {
         let chunk_count = bytes.len().div_ceil(CHUNK_BYTES).max(1);
         let mut chunks = bytes.chunks(CHUNK_BYTES);
@@ -259,7 +260,7 @@ impl Database {
         let mut expected_index = None;
         while let Some(item) = chunks.next() {
             let (key, value) = item.map_err(|error| self.sled_error(&error))?;
-            let (_, index, first_chunk_number) = self.parse_key(&key)?;
+            let (_, index, first_chunk_number) = self.parse_entry_key(&key)?;
             if first_chunk_number != 0
                 || expected_index.is_some_and(|expected_index| expected_index != index)
             {
@@ -279,7 +280,7 @@ impl Database {
                     return Ok(());
                 };
                 let (key, value) = item.map_err(|error| self.sled_error(&error))?;
-                if self.parse_key(&key)? != (group, index, chunk_number) {
+                if self.parse_entry_key(&key)? != (group, index, chunk_number) {
                     return Err(self.corruption_error(format!(
                         "metadata group {group}: chunk {chunk_number} of log entry {index} is missing"
                     )));
@@ -310,7 +311,7 @@ impl Database {
         for item in &self.records {
             let (key, value) = item.map_err(|error| self.sled_error(&error))?;
             let payload = self.verify_checksum(&key, &value)?;
-            let Some((group, [record_name])) = key.split_first_chunk::<2>() else {
+            let Some((group, [record_type])) = key.split_first_chunk::<2>() else {
                 return Err(self.corruption_error(
                     "invalid key length in a Raft state record (vote, last purged entry or group \
                      departure)"
@@ -328,7 +329,7 @@ impl Database {
                 ))
             };
             let log = groups.entry(group).or_default();
-            match *record_name {
+            match *record_type {
                 VOTE_RECORD => {
                     log.vote = Some(postcard::from_bytes(payload).map_err(|_| decode_error())?);
                 }
@@ -374,10 +375,10 @@ impl Database {
             let end_index = last_log_id.map_or(first_unpurged_index, |log_id| log_id.index + 1);
             self.remove_entries(group, end_index, u64::MAX)?;
         }
-        Marks::open(&self.dir)
+        MarksFile::open(&self.dir)
             .map_err(|error| self.io_error(&error))?
             .check(&self.dir, &groups)?;
-        self.persist()?;
+        self.flush_and_sync()?;
         Ok(groups)
     }
 
@@ -394,7 +395,7 @@ impl Database {
             return Ok(None);
         };
         let (key, _) = item.map_err(|error| self.sled_error(&error))?;
-        Ok(Some(self.parse_key(&key)?.0))
+        Ok(Some(self.parse_entry_key(&key)?.0))
     }
 
     pub(crate) fn put_vote(&self, group: u16, vote: &Vote) -> Result<(), StoreError> {
@@ -441,10 +442,10 @@ impl Database {
     pub(crate) fn put_record<T: serde::Serialize>(
         &self,
         group: u16,
-        name: u8,
+        record_type: u8,
         value: &T,
     ) -> Result<(), StoreError> {
-        let key = record_key(group, name);
+        let key = record_key(group, record_type);
         let payload = postcard::to_stdvec(value).map_err(|error| self.io_error(&error))?;
         self.records
             .insert(key, prepend_checksum(&key, &payload))
@@ -455,9 +456,9 @@ impl Database {
     pub(crate) fn get_record<T: serde::de::DeserializeOwned>(
         &self,
         group: u16,
-        name: u8,
+        record_type: u8,
     ) -> Result<Option<T>, StoreError> {
-        let key = record_key(group, name);
+        let key = record_key(group, record_type);
         let Some(value) = self
             .records
             .get(key)
@@ -485,8 +486,8 @@ impl Database {
         Ok(first_key.is_none())
     }
 
-    fn parse_key(&self, key: &[u8]) -> Result<(u16, u64, u16), StoreError> {
-        let bytes: [u8; KEY_BYTES] = key.try_into().map_err(|_| {
+    fn parse_entry_key(&self, key: &[u8]) -> Result<(u16, u64, u16), StoreError> {
+        let bytes: [u8; ENTRY_KEY_BYTES] = key.try_into().map_err(|_| {
             self.corruption_error("a log entry's key has an invalid length".to_owned())
         })?;
         let [
@@ -524,7 +525,7 @@ impl Database {
     }
 
     fn io_error(&self, error: &dyn std::fmt::Display) -> StoreError {
-        StoreError::Failed {
+        StoreError::Io {
             dir: self.dir.clone(),
             reason: error.to_string(),
         }
@@ -538,17 +539,17 @@ impl Database {
     }
 }
 
-fn entry_key(group: u16, index: u64, chunk_number: u16) -> [u8; KEY_BYTES] {
-    let mut key = [0; KEY_BYTES];
+fn entry_key(group: u16, index: u64, chunk_number: u16) -> [u8; ENTRY_KEY_BYTES] {
+    let mut key = [0; ENTRY_KEY_BYTES];
     let packed_key =
         (u128::from(group) << 80) | (u128::from(index) << 16) | u128::from(chunk_number);
-    key.copy_from_slice(&packed_key.to_be_bytes()[16 - KEY_BYTES..]);
+    key.copy_from_slice(&packed_key.to_be_bytes()[16 - ENTRY_KEY_BYTES..]);
     key
 }
 
-fn record_key(group: u16, name: u8) -> [u8; 3] {
+fn record_key(group: u16, record_type: u8) -> [u8; 3] {
     let [group_high, group_low] = group.to_be_bytes();
-    [group_high, group_low, name]
+    [group_high, group_low, record_type]
 }
 
 fn prepend_checksum(key: &[u8], payload: &[u8]) -> Vec<u8> {

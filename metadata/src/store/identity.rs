@@ -16,7 +16,7 @@ use tenfour_types::{ClusterId, Wire};
 use thiserror::Error;
 
 const IDENTITY_FILE_NAME: &str = "identity";
-const RECORD_NAME: u8 = b'i';
+const IDENTITY_RECORD: u8 = b'i';
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Identity {
@@ -39,7 +39,7 @@ pub enum IdentityError {
     /// The directory belongs to another replica or cluster.
     #[error("{} belongs to replica {found_replica} of cluster {found_cluster}, not to replica \
          {replica} of cluster {cluster}: check the configured directory", dir.display())]
-    Foreign {
+    WrongReplicaOrCluster {
         dir: PathBuf,
         /// Replica id stored in the directory.
         found_replica: u64,
@@ -55,7 +55,7 @@ pub enum IdentityError {
         "the cluster was created with {found} metadata groups for objects, but {expected} are \
          configured: restore the original setting"
     )]
-    IndexGroups {
+    GroupCountMismatch {
         /// Number of groups when the cluster was created.
         found: u16,
         /// Number of groups in the configuration.
@@ -67,7 +67,7 @@ pub enum IdentityError {
          {REJOIN_HELP}",
         dir.display()
     )]
-    LostStore { dir: PathBuf },
+    LogStoreMissing { dir: PathBuf },
     /// The identity file cannot be read or written.
     #[error("failed to access the replica identity in {}: {error}", dir.display())]
     Io { dir: PathBuf, error: io::Error },
@@ -102,7 +102,7 @@ impl Identity {
         if (stored_identity.cluster, stored_identity.replica)
             != (expected.cluster, expected.replica)
         {
-            return Err(IdentityError::Foreign {
+            return Err(IdentityError::WrongReplicaOrCluster {
                 dir: dir.to_owned(),
                 found_replica: stored_identity.replica,
                 found_cluster: stored_identity.cluster,
@@ -113,7 +113,7 @@ impl Identity {
         // The stored count may exceed the configured one if the replica was restored from a backup
         // taken after group splits.
         if stored_identity.index_groups < expected.index_groups {
-            return Err(IdentityError::IndexGroups {
+            return Err(IdentityError::GroupCountMismatch {
                 found: stored_identity.index_groups,
                 expected: expected.index_groups,
             });
@@ -130,7 +130,7 @@ impl Identity {
             dir: dir.to_owned(),
             error,
         };
-        let identity = match database.get_record::<Self>(PROCESS_GROUP_ID, RECORD_NAME)? {
+        let identity = match database.get_record::<Self>(PROCESS_GROUP_ID, IDENTITY_RECORD)? {
             None => self,
             Some(stored_identity)
                 if database.is_unused()?
@@ -147,8 +147,8 @@ impl Identity {
                 )));
             }
         };
-        database.put_record(PROCESS_GROUP_ID, RECORD_NAME, &identity)?;
-        database.persist()?;
+        database.put_record(PROCESS_GROUP_ID, IDENTITY_RECORD, &identity)?;
+        database.flush_and_sync()?;
         // Remove any leftover archive, because its entries belong to a different log.
         database.archive().set_limit(0);
         let temp_path = dir.join("identity.new");
@@ -165,9 +165,9 @@ impl Identity {
 
     /// Checks that the log store holds a copy of this identity.
     pub(crate) fn check_store(self, dir: &Path, database: &Database) -> Result<(), IdentityError> {
-        match database.get_record::<Self>(PROCESS_GROUP_ID, RECORD_NAME)? {
+        match database.get_record::<Self>(PROCESS_GROUP_ID, IDENTITY_RECORD)? {
             Some(stored_identity) if stored_identity == self => Ok(()),
-            _ => Err(IdentityError::LostStore {
+            _ => Err(IdentityError::LogStoreMissing {
                 dir: dir.to_owned(),
             }),
         }
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn interrupted_first_start_resumes() {
+    fn identity_in_log_store_is_reused_if_crash_prevented_writing_the_file() {
         let dir = tempfile::tempdir().unwrap();
         let database = Database::open(&dir.path().join("log")).unwrap();
         identity(7).create(dir.path(), &database).unwrap();
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn used_log_without_identity_is_rejected() {
+    fn log_store_with_raft_state_but_no_identity_file_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let database = Database::open(&dir.path().join("log")).unwrap();
         identity(7).create(dir.path(), &database).unwrap();
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_directory_and_log_are_rejected() {
+    fn mismatched_replica_id_group_count_or_incarnation_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let database = Database::open(&dir.path().join("log")).unwrap();
         identity(7).create(dir.path(), &database).unwrap();
@@ -237,7 +237,7 @@ mod tests {
         };
         assert!(matches!(
             Identity::read(dir.path(), &other_identity),
-            Err(IdentityError::Foreign { .. })
+            Err(IdentityError::WrongReplicaOrCluster { .. })
         ));
         let identity_with_more_groups = Identity {
             index_groups: 4,
@@ -245,11 +245,11 @@ mod tests {
         };
         assert!(matches!(
             Identity::read(dir.path(), &identity_with_more_groups),
-            Err(IdentityError::IndexGroups { .. })
+            Err(IdentityError::GroupCountMismatch { .. })
         ));
         assert!(matches!(
             identity(8).check_store(dir.path(), &database),
-            Err(IdentityError::LostStore { .. })
+            Err(IdentityError::LogStoreMissing { .. })
         ));
     }
 }

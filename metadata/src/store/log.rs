@@ -6,9 +6,9 @@
 
 use crate::raft_types::{Entry, LogId, Replica, StorageError, TypeConfig, Vote};
 use crate::store::loaded::{Departure, LoadedLog};
-use crate::store::recent_entries::{EntryRun, RecentEntries};
+use crate::store::recent_entries::{EntryCollector, RecentEntries};
 use crate::store::waits::StallTracker;
-use crate::store::writer::{CompletionSender, Request};
+use crate::store::writer::{CompletionSender, WriteRequest};
 use crate::store::{Database, GroupArchive, StoreError, Writer};
 use openraft::entry::EntryPayload;
 use openraft::storage::{LogFlushed, LogState, RaftLogStorage};
@@ -23,7 +23,7 @@ use tenfour_types::metrics::HistogramSnapshot;
 
 /// Byte limit for the entries in one message to a follower. The last entry may take the total over
 /// this limit; the maximum message size allows for this excess.
-const READ_BYTES_MAX: usize = 2 << 20;
+const REPLICATION_READ_BYTES_MAX: usize = 2 << 20;
 /// Maximum number of entries per disk read.
 const READ_BATCH_ENTRIES: u64 = 64;
 /// Estimated size of an entry, excluding its batch of commands.
@@ -40,11 +40,11 @@ pub(crate) struct LogStore {
     group: u16,
     database: Arc<Database>,
     writer: Writer,
-    log: Arc<Mutex<Log>>,
+    log: Arc<Mutex<LogTail>>,
     appended_bytes: Arc<AtomicU64>,
     /// The log's truncation count when this handle was created, or when it last truncated the log.
     /// Reads return nothing if the log's count differs.
-    truncation_count: u64,
+    seen_truncation_count: u64,
     vote: Arc<Mutex<Option<Vote>>>,
     /// Last entry known to be committed. Not persisted: openraft rediscovers it after a restart.
     last_committed: Arc<Mutex<Option<LogId>>>,
@@ -52,7 +52,7 @@ pub(crate) struct LogStore {
     departure: Option<Departure>,
 }
 
-struct Log {
+struct LogTail {
     /// Index of the first entry.
     first_index: u64,
     last_purged: Option<LogId>,
@@ -64,9 +64,9 @@ struct Log {
     truncation_count: u64,
 }
 
-impl Log {
+impl LogTail {
     /// Returns whether the log has entry `index`, and has not been truncated since the reader
-    /// recorded `truncation_count`.
+    /// recorded `seen_truncation_count`.
     fn is_available(&self, index: u64, truncation_count: u64) -> bool {
         truncation_count == self.truncation_count
             && index >= self.first_index
@@ -107,7 +107,7 @@ impl LogStore {
             committed: false,
             ..vote
         });
-        let log = Log {
+        let log = LogTail {
             first_index: last_purged.map_or(0, |purged_id| purged_id.index + 1),
             last_purged,
             pending_purge: None,
@@ -121,7 +121,7 @@ impl LogStore {
             writer,
             log: Arc::new(Mutex::new(log)),
             appended_bytes: Arc::default(),
-            truncation_count: 0,
+            seen_truncation_count: 0,
             vote: Arc::new(Mutex::new(vote)),
             last_committed: Arc::default(),
             stall_tracker: StallTracker::default(),
@@ -132,7 +132,7 @@ impl LogStore {
     /// Makes the log consistent with state machine tables that were copied from another replica.
     /// `last_applied` is the last entry applied to those tables. It is committed, so if the local
     /// entry at its index differs, the log is truncated from there.
-    pub(crate) async fn truncate_conflicts(
+    pub(crate) async fn reconcile_with_copied_tables(
         &mut self,
         last_applied: Option<LogId>,
     ) -> Result<(), StorageError> {
@@ -211,7 +211,7 @@ impl LogStore {
     pub(crate) fn reader(&self) -> Self {
         let truncation_count = self.log.lock().truncation_count;
         Self {
-            truncation_count,
+            seen_truncation_count: truncation_count,
             ..self.clone()
         }
     }
@@ -229,8 +229,8 @@ impl LogStore {
         end_index: u64,
         bytes_max: usize,
     ) -> Result<Vec<Entry>, StorageError> {
-        let mut run = EntryRun::new(start_index, end_index, bytes_max);
-        while let Some(uncached_range) = self.extend_from_cache(&mut run) {
+        let mut collector = EntryCollector::new(start_index, end_index, bytes_max);
+        while let Some(uncached_range) = self.extend_from_cache(&mut collector) {
             // Read in batches, so that a long log need not fit in memory.
             let (batch_start, batch_end) = (
                 uncached_range.start,
@@ -247,30 +247,30 @@ impl LogStore {
             if !self
                 .log
                 .lock()
-                .is_available(batch_start, self.truncation_count)
+                .is_available(batch_start, self.seen_truncation_count)
             {
                 break;
             }
             let batch =
                 batch.map_err(|error| self.storage_error(ErrorVerb::Read, error.to_string()))?;
-            run.extend(
+            collector.extend(
                 batch.map_err(|error| self.storage_error(ErrorVerb::Read, error.to_string()))?,
             );
-            if run.next_index == batch_start {
+            if collector.next_index == batch_start {
                 break;
             }
         }
-        Ok(run.entries)
+        Ok(collector.entries)
     }
 
     /// Adds cached entries to `run`. If the next entries that `run` needs are only on disk, returns
     /// their range instead. Holds the lock throughout, because appends evict cached entries.
-    fn extend_from_cache(&self, run: &mut EntryRun) -> Option<Range<u64>> {
+    fn extend_from_cache(&self, run: &mut EntryCollector) -> Option<Range<u64>> {
         let log = self.log.lock();
-        if run.is_complete() || !log.is_available(run.next_index, self.truncation_count) {
+        if run.is_complete() || !log.is_available(run.next_index, self.seen_truncation_count) {
             None
         } else {
-            log.cache.extend_run(run)
+            log.cache.copy_into_collector(run)
         }
     }
 
@@ -285,7 +285,7 @@ impl LogStore {
         let Some(last_purged) = self.log.lock().pending_purge.take() else {
             return Ok(());
         };
-        self.write(|completion| Request::Purge {
+        self.write(|completion| WriteRequest::Purge {
             group,
             last_purged,
             completion,
@@ -295,7 +295,7 @@ impl LogStore {
 
     async fn write(
         &self,
-        build_request: impl FnOnce(CompletionSender) -> Request,
+        build_request: impl FnOnce(CompletionSender) -> WriteRequest,
     ) -> Result<(), StorageError> {
         let _stall_guard = self.stall_tracker.start_operation();
         self.writer
@@ -342,7 +342,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         start: u64,
         end: u64,
     ) -> Result<Vec<Entry>, StorageError> {
-        self.read(start, end, READ_BYTES_MAX).await
+        self.read(start, end, REPLICATION_READ_BYTES_MAX).await
     }
 }
 
@@ -364,7 +364,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
         self.persist_pending_purge().await?;
         let (group, vote) = (self.group, *vote);
-        self.write(|completion| Request::Vote {
+        self.write(|completion| WriteRequest::Vote {
             group,
             vote,
             completion,
@@ -409,7 +409,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.appended_bytes
             .fetch_add(total_bytes, Ordering::Relaxed);
         let (group, stall_guard) = (self.group, self.stall_tracker.start_operation());
-        if self.writer.queue(Request::Append {
+        if self.writer.queue(WriteRequest::Append {
             group,
             entries,
             completion: callback,
@@ -428,9 +428,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             let mut log = self.log.lock();
             log.cache.drop_from(first_removed_index);
             log.truncation_count += 1;
-            self.truncation_count = log.truncation_count;
+            self.seen_truncation_count = log.truncation_count;
         }
-        self.write(|completion| Request::Truncate {
+        self.write(|completion| WriteRequest::Truncate {
             group,
             first_removed_index,
             completion,

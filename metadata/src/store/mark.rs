@@ -29,18 +29,18 @@ const GROUPS_PER_BLOCK: u16 = 64;
 
 /// The vote and last log index that a group's log had durably reached.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Mark {
+pub(crate) struct DurabilityMark {
     pub(crate) vote: Option<Vote>,
-    pub(crate) last: Option<u64>,
+    pub(crate) last_durable_index: Option<u64>,
 }
 
 /// The marks file, and its contents.
-pub(super) struct Marks {
+pub(super) struct MarksFile {
     file: File,
-    pub(super) groups: BTreeMap<u16, Mark>,
+    pub(super) marks_by_group: BTreeMap<u16, DurabilityMark>,
 }
 
-impl Marks {
+impl MarksFile {
     /// Opens or creates the file. Corrupt blocks are ignored, so data loss in their groups' logs
     /// would go undetected.
     pub(super) fn open(dir: &Path) -> io::Result<Self> {
@@ -65,26 +65,30 @@ impl Marks {
         let groups = blocks
             .iter()
             .rev()
-            .filter_map(|block| decode(block))
+            .filter_map(|block| decode_block(block))
             .flatten()
             .collect();
-        Ok(Self { file, groups })
+        Ok(Self {
+            file,
+            marks_by_group: groups,
+        })
     }
 
     /// Writes all marks, without a sync. The state that they record must already be durable in the
     /// log store.
     pub(super) fn write(&self) -> io::Result<()> {
         let last_block_number = self
-            .groups
+            .marks_by_group
             .keys()
             .next_back()
             .map_or(0, |last_group| last_group / GROUPS_PER_BLOCK);
         for block_number in 0..=last_block_number {
             let first_group = block_number * GROUPS_PER_BLOCK;
             let groups = self
-                .groups
+                .marks_by_group
                 .range(first_group..=first_group + (GROUPS_PER_BLOCK - 1));
-            let groups: BTreeMap<u16, Mark> = groups.map(|(group, mark)| (*group, *mark)).collect();
+            let groups: BTreeMap<u16, DurabilityMark> =
+                groups.map(|(group, mark)| (*group, *mark)).collect();
             let mut block =
                 postcard::to_extend(&groups, vec![0; CRC_BYTES]).map_err(io::Error::other)?;
             if block.len() > BLOCK_BYTES {
@@ -104,8 +108,10 @@ impl Marks {
     /// Durably lowers a group's mark. Must be called before removing the entries at and after
     /// `first_removed_index`.
     pub(super) fn lower_mark(&mut self, group: u16, first_removed_index: u64) -> io::Result<()> {
-        let mark = self.groups.entry(group).or_default();
-        mark.last = mark.last.min(first_removed_index.checked_sub(1));
+        let mark = self.marks_by_group.entry(group).or_default();
+        mark.last_durable_index = mark
+            .last_durable_index
+            .min(first_removed_index.checked_sub(1));
         self.write()?;
         self.file.sync_data()
     }
@@ -117,7 +123,7 @@ impl Marks {
         dir: &Path,
         loaded_logs: &BTreeMap<u16, LoadedLog>,
     ) -> Result<(), StoreError> {
-        for (group, mark) in &self.groups {
+        for (group, mark) in &self.marks_by_group {
             let (vote, last_index) = loaded_logs.get(group).map_or((None, None), |loaded_log| {
                 let purged_index = loaded_log.last_purged.map(|purged_id| purged_id.index);
                 (
@@ -128,11 +134,11 @@ impl Marks {
                         .or(purged_index),
                 )
             });
-            if last_index < mark.last || vote < mark.vote {
+            if last_index < mark.last_durable_index || vote < mark.vote {
                 let reason = format!(
                     "metadata group {group} has lost Raft state: last log index {last_index:?}, \
                      expected at least {:?}; vote {vote:?}, expected at least {:?}",
-                    mark.last, mark.vote
+                    mark.last_durable_index, mark.vote
                 );
                 return Err(StoreError::Damaged {
                     dir: dir.to_owned(),
@@ -150,7 +156,7 @@ pub(crate) fn with_checksum(block: &[u8]) -> Vec<u8> {
     [&checksum(&[], payload)[..], payload].concat()
 }
 
-pub(crate) fn decode(block: &[u8]) -> Option<BTreeMap<u16, Mark>> {
+pub(crate) fn decode_block(block: &[u8]) -> Option<BTreeMap<u16, DurabilityMark>> {
     let (crc, payload) = block.split_first_chunk::<CRC_BYTES>()?;
     if *crc != checksum(&[], payload) {
         return None;
@@ -164,14 +170,14 @@ pub(crate) fn decode(block: &[u8]) -> Option<BTreeMap<u16, Mark>> {
 mod tests {
     use super::*;
 
-    fn marks(groups: impl Iterator<Item = u16>, last_index: u64) -> BTreeMap<u16, Mark> {
+    fn marks(groups: impl Iterator<Item = u16>, last_index: u64) -> BTreeMap<u16, DurabilityMark> {
         groups
             .map(|group| {
                 (
                     group,
-                    Mark {
+                    DurabilityMark {
                         vote: Some(Vote::new(u64::MAX, u64::MAX)),
-                        last: Some(last_index),
+                        last_durable_index: Some(last_index),
                     },
                 )
             })
@@ -181,13 +187,13 @@ mod tests {
     #[test]
     fn marks_of_many_groups_round_trip() {
         let dir = tempfile::tempdir().unwrap();
-        let mut written_marks = Marks::open(dir.path()).unwrap();
-        assert!(written_marks.groups.is_empty());
-        written_marks.groups = marks(0..1000, u64::MAX);
+        let mut written_marks = MarksFile::open(dir.path()).unwrap();
+        assert!(written_marks.marks_by_group.is_empty());
+        written_marks.marks_by_group = marks(0..1000, u64::MAX);
         written_marks.write().unwrap();
         assert_eq!(
-            Marks::open(dir.path()).unwrap().groups,
-            written_marks.groups
+            MarksFile::open(dir.path()).unwrap().marks_by_group,
+            written_marks.marks_by_group
         );
 
         // Simulate an older release that rewrote the first block with all its groups.
@@ -197,9 +203,12 @@ mod tests {
             .file
             .write_all_at(&with_checksum(&block), 0)
             .unwrap();
-        let loaded_marks = Marks::open(dir.path()).unwrap().groups;
+        let loaded_marks = MarksFile::open(dir.path()).unwrap().marks_by_group;
         assert_eq!(
-            (loaded_marks[&69].last, loaded_marks[&70].last),
+            (
+                loaded_marks[&69].last_durable_index,
+                loaded_marks[&70].last_durable_index
+            ),
             (Some(7), Some(u64::MAX))
         );
     }

@@ -54,9 +54,9 @@ pub enum StoreError {
     /// An I/O error occurred. Nothing is retried, and unacknowledged writes may or may not be
     /// durable.
     #[error("the log store in {} failed: {reason}", dir.display())]
-    Failed { dir: PathBuf, reason: String },
+    Io { dir: PathBuf, reason: String },
     /// The writer thread panicked, stopped, or failed to encode an entry or to write the durability
-    /// marks. The consequences are the same as for `Failed`.
+    /// marks. The consequences are the same as for `Io`.
     #[error("failed to write the Raft log: {reason}")]
     Writer { reason: String },
 }

@@ -25,7 +25,7 @@ impl RecentEntries {
 
     /// Extends `run` from the cache. If the next entries that `run` needs are only on disk, adds
     /// nothing and returns their range.
-    pub(super) fn extend_run(&self, run: &mut EntryRun) -> Option<Range<u64>> {
+    pub(super) fn copy_into_collector(&self, run: &mut EntryCollector) -> Option<Range<u64>> {
         let first_cached_index = self.first_index().unwrap_or(u64::MAX);
         let Some(offset) = run.next_index.checked_sub(first_cached_index) else {
             return Some(run.next_index..run.end_index.min(first_cached_index));
@@ -66,14 +66,14 @@ impl RecentEntries {
 }
 
 /// Collects consecutive log entries, until it reaches an end index or a size limit.
-pub(super) struct EntryRun {
+pub(super) struct EntryCollector {
     pub(super) entries: Vec<Entry>,
     pub(super) next_index: u64,
     end_index: u64,
     remaining_bytes: usize,
 }
 
-impl EntryRun {
+impl EntryCollector {
     /// Starts a run for `start_index..end_index`. The last entry may take the total size over
     /// `bytes_max`.
     pub(super) fn new(start_index: u64, end_index: u64, bytes_max: usize) -> Self {
@@ -120,18 +120,18 @@ mod tests {
     }
 
     #[test]
-    fn read_never_skips_evicted_entries() {
+    fn collector_takes_cached_entries_only_after_the_earlier_ones_from_disk() {
         let mut cache = RecentEntries::default();
         (5..10)
             .map(entry)
             .for_each(|(entry, bytes)| cache.push(entry, bytes));
-        let mut run = EntryRun::new(3, 9, usize::MAX);
-        assert_eq!(cache.extend_run(&mut run), Some(3..5));
+        let mut run = EntryCollector::new(3, 9, usize::MAX);
+        assert_eq!(cache.copy_into_collector(&mut run), Some(3..5));
         assert!(run.entries.is_empty());
         run.extend([entry(4)]);
         assert!(run.entries.is_empty(), "an entry after a gap is ignored");
         run.extend([entry(3), entry(4), entry(6)]);
-        assert_eq!(cache.extend_run(&mut run), None);
+        assert_eq!(cache.copy_into_collector(&mut run), None);
         let indexes: Vec<u64> = run.entries.iter().map(|entry| entry.log_id.index).collect();
         assert_eq!(indexes, [3, 4, 5, 6, 7, 8]);
     }

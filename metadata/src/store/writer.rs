@@ -7,7 +7,7 @@
 
 use crate::raft_types::{Entry, LogId, TypeConfig, Vote};
 use crate::store::loaded::Departure;
-use crate::store::mark::Marks;
+use crate::store::mark::MarksFile;
 use crate::store::waits::StallGuard;
 use crate::store::{Database, StoreError};
 use openraft::storage::LogFlushed;
@@ -30,7 +30,7 @@ const FLUSHES_PER_BLOB_CHECK: u64 = 1024;
 
 pub(super) type CompletionSender = oneshot::Sender<Result<(), StoreError>>;
 
-pub(crate) enum Request {
+pub(crate) enum WriteRequest {
     Append {
         group: u16,
         entries: Vec<Entry>,
@@ -54,7 +54,7 @@ pub(crate) enum Request {
     },
     /// Records that the replica has left the group. If `departure.is_cleaned_up` is set, also
     /// removes the log and keeps only the vote.
-    Leave {
+    RecordDeparture {
         group: u16,
         departure: Departure,
         completion: CompletionSender,
@@ -65,7 +65,7 @@ pub(crate) enum Request {
 /// requests and exits.
 #[derive(Clone)]
 pub(crate) struct Writer {
-    requests: mpsc::Sender<Request>,
+    requests: mpsc::Sender<WriteRequest>,
     failure: Arc<WriterFailure>,
     /// Time to write and flush a batch.
     pub(super) flush_latency: Arc<Histogram>,
@@ -101,7 +101,7 @@ impl Writer {
             database,
             marks,
             failure: Arc::clone(&failure),
-            pending_purges: VecDeque::new(),
+            pending_deletions: VecDeque::new(),
             flush_count: 0,
             flush_latency: Arc::clone(&flush_latency),
         };
@@ -122,14 +122,14 @@ impl Writer {
 
     /// Queues a request. Returns `false` if the writer thread has exited; the request's completion
     /// sender is then dropped.
-    pub(crate) fn queue(&self, request: Request) -> bool {
+    pub(crate) fn queue(&self, request: WriteRequest) -> bool {
         self.requests.send(request).is_ok()
     }
 
     /// Queues a request and waits until it is durable.
     pub(crate) async fn write(
         &self,
-        build_request: impl FnOnce(CompletionSender) -> Request,
+        build_request: impl FnOnce(CompletionSender) -> WriteRequest,
     ) -> Result<(), StoreError> {
         let (completion, receiver) = oneshot::channel();
         self.queue(build_request(completion));
@@ -141,8 +141,12 @@ impl Writer {
 
     /// Records that the replica has left a group. If `departure.is_cleaned_up` is set, also removes
     /// the log and keeps only the vote.
-    pub(crate) async fn leave(&self, group: u16, departure: Departure) -> Result<(), StoreError> {
-        self.write(|completion| Request::Leave {
+    pub(crate) async fn record_departure(
+        &self,
+        group: u16,
+        departure: Departure,
+    ) -> Result<(), StoreError> {
+        self.write(|completion| WriteRequest::RecordDeparture {
             group,
             departure,
             completion,
@@ -175,20 +179,20 @@ impl Writer {
 
 struct WriterThread {
     database: Arc<Database>,
-    marks: Marks,
+    marks: MarksFile,
     failure: Arc<WriterFailure>,
     /// Purges whose entries have not all been deleted yet, as pairs of a group id and the log index
     /// below which that group's entries must be deleted.
-    pending_purges: VecDeque<(u16, u64)>,
+    pending_deletions: VecDeque<(u16, u64)>,
     flush_count: u64,
     flush_latency: Arc<Histogram>,
 }
 
 impl WriterThread {
-    fn run(mut self, requests: &mpsc::Receiver<Request>) {
+    fn run(mut self, requests: &mpsc::Receiver<WriteRequest>) {
         let mut batch = Vec::new();
         loop {
-            let first_request = if self.pending_purges.is_empty() {
+            let first_request = if self.pending_deletions.is_empty() {
                 requests
                     .recv()
                     .map_err(|_| mpsc::RecvTimeoutError::Disconnected)
@@ -204,7 +208,7 @@ impl WriterThread {
                 Err(mpsc::RecvTimeoutError::Disconnected) => return,
             }
             let start_time = Instant::now();
-            let result = catch_unwind(AssertUnwindSafe(|| self.write(&batch)));
+            let result = catch_unwind(AssertUnwindSafe(|| self.write_batch(&batch)));
             if !batch.is_empty() {
                 self.flush_latency.record(start_time.elapsed());
             }
@@ -227,10 +231,10 @@ impl WriterThread {
         }
     }
 
-    fn write(&mut self, batch: &[Request]) -> Result<(), StoreError> {
+    fn write_batch(&mut self, batch: &[WriteRequest]) -> Result<(), StoreError> {
         for request in batch {
             match request {
-                Request::Append { group, entries, .. } => {
+                WriteRequest::Append { group, entries, .. } => {
                     for entry in entries {
                         let bytes =
                             postcard::to_stdvec(entry).map_err(|error| StoreError::Writer {
@@ -240,8 +244,8 @@ impl WriterThread {
                             .put_entry(*group, entry.log_id.index, &bytes)?;
                     }
                 }
-                Request::Vote { group, vote, .. } => self.database.put_vote(*group, vote)?,
-                Request::Truncate {
+                WriteRequest::Vote { group, vote, .. } => self.database.put_vote(*group, vote)?,
+                WriteRequest::Truncate {
                     group,
                     first_removed_index: first_removed,
                     ..
@@ -252,14 +256,14 @@ impl WriterThread {
                     self.database
                         .remove_entries(*group, *first_removed, u64::MAX)?;
                 }
-                Request::Purge {
+                WriteRequest::Purge {
                     group, last_purged, ..
                 } => {
                     self.database.put_last_purged(*group, last_purged)?;
-                    self.pending_purges
+                    self.pending_deletions
                         .push_back((*group, last_purged.index + 1));
                 }
-                Request::Leave {
+                WriteRequest::RecordDeparture {
                     group, departure, ..
                 } => {
                     if departure.is_cleaned_up {
@@ -268,7 +272,7 @@ impl WriterThread {
                             .map_err(io_to_store_error)?;
                         // Cancel the group's pending purges: if the replica rejoins, its new log
                         // may start below the purged index.
-                        self.pending_purges
+                        self.pending_deletions
                             .retain(|(purge_group, _)| purge_group != group);
                         self.database.remove_log(*group)?;
                     }
@@ -276,17 +280,17 @@ impl WriterThread {
                 }
             }
         }
-        if let Some((group, end_index)) = self.pending_purges.front().copied()
+        if let Some((group, end_index)) = self.pending_deletions.front().copied()
             && !self
                 .database
                 .purge_batch(group, 0, end_index, PURGE_BATCH_CHUNKS)?
         {
-            self.pending_purges.pop_front();
+            self.pending_deletions.pop_front();
         }
         if batch.is_empty() {
             return Ok(());
         }
-        self.database.persist()?;
+        self.database.flush_and_sync()?;
         self.update_marks(batch).map_err(io_to_store_error)?;
         self.flush_count += 1;
         if self.flush_count.is_multiple_of(FLUSHES_PER_BLOB_CHECK) {
@@ -298,39 +302,44 @@ impl WriterThread {
 
 impl WriterThread {
     /// Advances the durability marks to cover `batch`, which must already be synced.
-    fn update_marks(&mut self, batch: &[Request]) -> std::io::Result<()> {
+    fn update_marks(&mut self, batch: &[WriteRequest]) -> std::io::Result<()> {
         for request in batch {
             match request {
-                Request::Append { group, entries, .. } => {
+                WriteRequest::Append { group, entries, .. } => {
                     let last_index = entries.last().map(|entry| entry.log_id.index);
-                    let mark = self.marks.groups.entry(*group).or_default();
-                    mark.last = last_index.or(mark.last);
+                    let mark = self.marks.marks_by_group.entry(*group).or_default();
+                    mark.last_durable_index = last_index.or(mark.last_durable_index);
                 }
-                Request::Vote { group, vote, .. } => {
-                    self.marks.groups.entry(*group).or_default().vote = Some(*vote);
+                WriteRequest::Vote { group, vote, .. } => {
+                    self.marks.marks_by_group.entry(*group).or_default().vote = Some(*vote);
                 }
-                Request::Truncate {
+                WriteRequest::Truncate {
                     group,
                     first_removed_index: first_removed,
                     ..
                 } => {
-                    let mark = self.marks.groups.entry(*group).or_default();
-                    mark.last = mark.last.min(first_removed.checked_sub(1));
+                    let mark = self.marks.marks_by_group.entry(*group).or_default();
+                    mark.last_durable_index =
+                        mark.last_durable_index.min(first_removed.checked_sub(1));
                 }
-                Request::Purge {
+                WriteRequest::Purge {
                     group, last_purged, ..
                 } => {
-                    let mark = self.marks.groups.entry(*group).or_default();
-                    mark.last = mark.last.max(Some(last_purged.index));
+                    let mark = self.marks.marks_by_group.entry(*group).or_default();
+                    mark.last_durable_index = mark.last_durable_index.max(Some(last_purged.index));
                 }
                 // The group's log has been removed. Reset its mark again, because an append earlier
                 // in this batch may have just raised the mark.
-                Request::Leave {
+                WriteRequest::RecordDeparture {
                     group, departure, ..
                 } if departure.is_cleaned_up => {
-                    self.marks.groups.entry(*group).or_default().last = None;
+                    self.marks
+                        .marks_by_group
+                        .entry(*group)
+                        .or_default()
+                        .last_durable_index = None;
                 }
-                Request::Leave { .. } => {}
+                WriteRequest::RecordDeparture { .. } => {}
             }
         }
         self.marks.write()
@@ -343,9 +352,9 @@ fn io_to_store_error(error: std::io::Error) -> StoreError {
     }
 }
 
-fn acknowledge(request: Request, result: &Result<(), StoreError>) {
+fn acknowledge(request: WriteRequest, result: &Result<(), StoreError>) {
     match request {
-        Request::Append {
+        WriteRequest::Append {
             completion,
             stall_guard,
             ..
@@ -353,10 +362,10 @@ fn acknowledge(request: Request, result: &Result<(), StoreError>) {
             drop(stall_guard);
             completion.log_io_completed(result.clone().map_err(StoreError::into_io));
         }
-        Request::Vote { completion, .. }
-        | Request::Truncate { completion, .. }
-        | Request::Purge { completion, .. }
-        | Request::Leave { completion, .. } => {
+        WriteRequest::Vote { completion, .. }
+        | WriteRequest::Truncate { completion, .. }
+        | WriteRequest::Purge { completion, .. }
+        | WriteRequest::RecordDeparture { completion, .. } => {
             let _ = completion.send(result.clone());
         }
     }

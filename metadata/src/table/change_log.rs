@@ -25,7 +25,7 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
 const MAGIC: &[u8; 8] = b"10-4keys";
-const VERSION: u16 = 1;
+const FORMAT_VERSION: u16 = 1;
 const HEADER_BYTES: usize = 16;
 const RECORD_HEADER_BYTES: usize = 28;
 const HASH_BYTES: usize = 8;
@@ -63,7 +63,7 @@ impl ChangeLog {
 
     /// Records the keys that the Raft log entries `log_indexes` are about to change. A write error
     /// is only logged.
-    pub(super) fn record(&self, log_indexes: &RangeInclusive<u64>, changes: &Changes) {
+    pub(super) fn record_changes(&self, log_indexes: &RangeInclusive<u64>, changes: &Changes) {
         let mut current_file = self.current_file.lock();
         match self.append(&mut current_file, log_indexes, changes) {
             Ok(()) => current_file.last_write_failed = false,
@@ -88,7 +88,7 @@ impl ChangeLog {
         log_indexes: &RangeInclusive<u64>,
         changes: &Changes,
     ) -> io::Result<()> {
-        let record = encode(log_indexes, changes)?;
+        let record = encode_record(log_indexes, changes)?;
         if current_file
             .file
             .as_ref()
@@ -98,8 +98,8 @@ impl ChangeLog {
         }
         let (file, file_len) = match &mut current_file.file {
             Some(file) => file,
-            empty_slot => {
-                empty_slot.insert((self.create_file(*log_indexes.start())?, HEADER_BYTES))
+            no_open_file => {
+                no_open_file.insert((self.create_file(*log_indexes.start())?, HEADER_BYTES))
             }
         };
         file.write_all(&record)?;
@@ -124,7 +124,7 @@ impl ChangeLog {
             .chain(files.iter().skip(earlier_file_count))
             .try_for_each(remove_if_exists)?;
         let mut file = File::create(self.dir.join(format!("{first_index:016x}")))?;
-        file.write_all(&header())?;
+        file.write_all(&file_header())?;
         Ok(file)
     }
 
@@ -213,14 +213,14 @@ fn remove_if_exists((_, path): &(u64, PathBuf)) -> io::Result<()> {
     }
 }
 
-fn header() -> [u8; HEADER_BYTES] {
+fn file_header() -> [u8; HEADER_BYTES] {
     let mut bytes = [0; HEADER_BYTES];
     bytes[..8].copy_from_slice(MAGIC);
-    bytes[8..10].copy_from_slice(&VERSION.to_le_bytes());
+    bytes[8..10].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
     bytes
 }
 
-fn encode(log_indexes: &RangeInclusive<u64>, changes: &Changes) -> io::Result<Vec<u8>> {
+fn encode_record(log_indexes: &RangeInclusive<u64>, changes: &Changes) -> io::Result<Vec<u8>> {
     let mut record = vec![0; RECORD_HEADER_BYTES];
     let mut previous_key: &[u8] = &[];
     for (space, key, _) in changes.iter() {
@@ -261,14 +261,14 @@ fn record_hash(header: &[u8], keys: &[u8]) -> [u8; HASH_BYTES] {
 
 struct Record {
     log_indexes: RangeInclusive<u64>,
-    keys: Vec<u8>,
+    encoded_keys: Vec<u8>,
 }
 
 impl Record {
     /// Passes each key to `visitor`. Returns `None` if the record is malformed. That would be a
     /// bug, because the record's hash has already been verified.
-    fn visit(&self, visitor: &mut KeyVisitor<'_>) -> Option<Result<(), TableError>> {
-        let (mut rest, mut key) = (&*self.keys, Vec::new());
+    fn visit_keys(&self, visitor: &mut KeyVisitor<'_>) -> Option<Result<(), TableError>> {
+        let (mut rest, mut key) = (&*self.encoded_keys, Vec::new());
         while !rest.is_empty() {
             let (
                 [
@@ -315,7 +315,7 @@ impl<R: Read> RecordReader<R> {
         let mut input = BufReader::with_capacity(256 << 10, input);
         let mut actual_header = [0; HEADER_BYTES];
         let is_header_valid =
-            read_exact_or_eof(&mut input, &mut actual_header)? && actual_header == header();
+            read_exact_or_eof(&mut input, &mut actual_header)? && actual_header == file_header();
         Ok(Self(is_header_valid.then_some(input)))
     }
 
@@ -337,7 +337,7 @@ impl<R: Read> RecordReader<R> {
             keys.len() as u64 == keys_len && record_hash(&header[..20], &keys)[..] == header[20..];
         Ok(is_intact.then_some(Record {
             log_indexes: read_u64(4)..=read_u64(12),
-            keys,
+            encoded_keys: keys,
         }))
     }
 }
@@ -376,7 +376,9 @@ impl ChangedKeys {
                             "invalid record in the change log for incremental backups".to_owned(),
                         ))
                     };
-                    record.visit(visitor).unwrap_or_else(corruption_error)?;
+                    record
+                        .visit_keys(visitor)
+                        .unwrap_or_else(corruption_error)?;
                 }
             }
         }
@@ -393,7 +395,7 @@ pub(crate) fn read_records(bytes: &[u8]) -> (usize, usize) {
     };
     while let Ok(Some(record)) = reader.next() {
         record_count += 1;
-        let _ = record.visit(&mut |_, _| {
+        let _ = record.visit_keys(&mut |_, _| {
             key_count += 1;
             Ok(())
         });
@@ -442,19 +444,23 @@ mod tests {
             "an empty range of entries should have no changed keys"
         );
         assert_eq!(keys_since(&log, 4, 5), None);
-        log.record(&(5..=6), &changes(&["a", "photos/1", "photos/2"]));
-        log.record(&(7..=7), &changes(&["a", "b"]));
-        log.record(&(8..=12), &changes(&["c"]));
+        log.record_changes(&(5..=6), &changes(&["a", "photos/1", "photos/2"]));
+        log.record_changes(&(7..=7), &changes(&["a", "b"]));
+        log.record_changes(&(8..=12), &changes(&["c"]));
         assert_eq!(
             keys_since(&log, 4, 12),
             key_set(&["a", "b", "c", "photos/1", "photos/2"])
         );
-        assert_eq!(keys_since(&log, 3, 12), None, "the changed keys should be unknown, because entry 4 was never recorded");
+        assert_eq!(
+            keys_since(&log, 3, 12),
+            None,
+            "the changed keys should be unknown, because entry 4 was never recorded"
+        );
         assert_eq!(keys_since(&log, 6, 7), key_set(&["a", "b"]));
         assert_eq!(keys_since(&log, 9, 12), key_set(&["c"]));
         assert_eq!(keys_since(&log, 9, 13), None);
         // Skip entries 13 to 19, as happens when the tables are copied from another replica.
-        log.record(&(20..=20), &changes(&["d"]));
+        log.record_changes(&(20..=20), &changes(&["d"]));
         assert_eq!(keys_since(&log, 12, 20), None);
         assert_eq!(keys_since(&log, 19, 20), key_set(&["d"]));
         log.trim(19).unwrap();
@@ -465,11 +471,11 @@ mod tests {
     }
 
     #[test]
-    fn torn_record_loses_no_changes_after_replay() {
+    fn entries_of_torn_record_are_covered_only_if_they_are_replayed() {
         let dir = tempfile::tempdir().unwrap();
         let log = ChangeLog::new(dir.path().to_owned());
-        log.record(&(1..=3), &changes(&["a"]));
-        log.record(&(4..=6), &changes(&["b"]));
+        log.record_changes(&(1..=3), &changes(&["a"]));
+        log.record_changes(&(4..=6), &changes(&["b"]));
         let file_path = dir.path().join(format!("{:016x}", 1));
         let intact_bytes = fs::read(&file_path).unwrap();
         // A power cut tore the second record, and left the tables with entry 3, 5 or 6 as the last
@@ -477,7 +483,7 @@ mod tests {
         fs::write(&file_path, &intact_bytes[..intact_bytes.len() - 1]).unwrap();
         for (applied_index, is_covered) in [(3, true), (5, false), (6, false)] {
             let log = ChangeLog::new(dir.path().to_owned());
-            log.record(&(applied_index + 1..=applied_index + 1), &changes(&["c"]));
+            log.record_changes(&(applied_index + 1..=applied_index + 1), &changes(&["c"]));
             let keys = keys_since(&log, 2, applied_index + 1);
             assert_eq!(
                 keys,
@@ -509,7 +515,7 @@ mod tests {
         };
         let last_index = 3 * FILES_MAX as u64;
         for log_index in 1..=last_index {
-            log.record(&(log_index..=log_index), &changes(&["a"]));
+            log.record_changes(&(log_index..=log_index), &changes(&["a"]));
         }
         assert_eq!(log.list_files().unwrap().len(), FILES_MAX);
         assert_eq!(

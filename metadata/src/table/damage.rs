@@ -44,7 +44,7 @@ impl DamageTracker {
 
     /// Runs `read`, and records any damage that it reveals. A panic counts as damage: fjall panics
     /// on corruption that its checks miss.
-    pub(super) fn guard_read<T>(
+    pub(super) fn read_and_detect_damage<T>(
         &self,
         read: impl FnOnce() -> fjall::Result<T>,
     ) -> Result<T, TableError> {

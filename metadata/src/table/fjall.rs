@@ -79,7 +79,7 @@ pub struct FjallStore {
 impl FjallStore {
     /// Opens the store in `dir`, or creates an empty one.
     pub fn open(dir: &Path) -> Result<Self, TableError> {
-        tenfour_metadata_client::dir::create(dir)?;
+        tenfour_metadata_client::dir::create_durably(dir)?;
         let generation_number = match generations::read_current(dir)? {
             Some(generation_number) => generation_number,
             None => {
@@ -109,7 +109,7 @@ impl FjallStore {
         log_indexes: &RangeInclusive<u64>,
         changes: Changes,
     ) -> Result<(), TableError> {
-        self.change_log.record(log_indexes, &changes);
+        self.change_log.record_changes(log_indexes, &changes);
         self.commit(changes)
     }
 
@@ -131,7 +131,7 @@ impl FjallStore {
     /// Replaces the tables in `dir`, which may be unreadable, with a snapshot. The old tables stay
     /// until the new ones are complete.
     pub fn replace(dir: &Path, snapshot: &mut dyn Read) -> Result<SnapshotSummary, TableError> {
-        tenfour_metadata_client::dir::create(dir)?;
+        tenfour_metadata_client::dir::create_durably(dir)?;
         let newest_generation_number = generations::list(dir)?.into_iter().max().unwrap_or(0);
         let new_generation = Generation::open(dir, newest_generation_number + 1)?;
         let summary = new_generation.load_and_make_current(dir, snapshot)?;
@@ -164,11 +164,11 @@ impl FjallStore {
 
     /// Reclaims some of the disk space of deleted rows, if `thresholds` are exceeded. Returns
     /// whether there may be more to reclaim. Blocks during the compaction.
-    pub(crate) fn compact_deleted(
+    pub(crate) fn compact_tombstones(
         &self,
         thresholds: &CompactionThresholds,
     ) -> Result<bool, TableError> {
-        let (generation, mut compactor, mut has_merged) = (
+        let (generation, mut compactor, mut has_compacted) = (
             self.current_generation.load_full(),
             self.tombstone_compactor.lock(),
             false,
@@ -180,10 +180,10 @@ impl FjallStore {
                 generation.keyspace(space),
                 thresholds,
             );
-            has_merged |= compaction_result
+            has_compacted |= compaction_result
                 .map_err(|error| generation.damage_tracker.on_compaction_error(error))?;
         }
-        if !has_merged && compactor.take_has_obsolete_files() {
+        if !has_compacted && compactor.take_has_obsolete_files() {
             // fjall deletes obsolete files only when a memtable is rotated. An idle group never
             // rotates one (see `rotate_full_memtables`), so force a rotation.
             let _write_guard = self.write_lock.lock();
@@ -192,7 +192,7 @@ impl FjallStore {
                 persist_result.and_then(|()| generation.keyspace(Space::Raft).rotate_memtable());
             rotate_result.map_err(|error| generation.damage_tracker.on_write_error(error))?;
         }
-        Ok(has_merged)
+        Ok(has_compacted)
     }
 
     /// Whether any view of the current generation is still in use.
@@ -207,14 +207,14 @@ impl FjallStore {
         self.current_generation.load().database.write_buffer_size()
     }
 
-    fn view(&self) -> View {
+    fn view(&self) -> SnapshotView {
         let generation = self.current_generation.load_full();
         // The order of the next two lines matters. If a commit is in progress at the second line,
         // `pre_commit_snapshot` is set and is used, which hides the whole commit. If a commit ends
         // between the two lines, `newest_snapshot` is used, and has all of that commit's changes.
         let newest_snapshot = generation.database.snapshot();
         let pre_commit_snapshot = generation.pre_commit_snapshot.load_full();
-        View {
+        SnapshotView {
             snapshot: pre_commit_snapshot.map_or(newest_snapshot, Arc::unwrap_or_clone),
             generation,
         }
@@ -405,7 +405,7 @@ impl Generation {
             loop {
                 match self
                     .damage_tracker
-                    .guard_read(|| rows.next().map(Guard::into_inner).transpose())
+                    .read_and_detect_damage(|| rows.next().map(Guard::into_inner).transpose())
                 {
                     Ok(Some(_)) => {}
                     Ok(None) | Err(TableError::Damaged(_)) => break,
@@ -489,18 +489,18 @@ fn keyspace_options() -> KeyspaceCreateOptions {
 }
 
 /// A consistent view; keeps its generation alive.
-struct View {
+struct SnapshotView {
     snapshot: Snapshot,
     generation: Arc<Generation>,
 }
 
-impl Table for View {
+impl Table for SnapshotView {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, TableError> {
         let keyspace = self.generation.keyspace(space);
         let stored_value = self
             .generation
             .damage_tracker
-            .guard_read(|| self.snapshot.get(keyspace, key))?;
+            .read_and_detect_damage(|| self.snapshot.get(keyspace, key))?;
         Ok(stored_value.map(|value| value.to_vec()))
     }
 
@@ -516,7 +516,7 @@ impl Table for View {
         let mut next_row = || {
             self.generation
                 .damage_tracker
-                .guard_read(|| rows.next().map(Guard::into_inner).transpose())
+                .read_and_detect_damage(|| rows.next().map(Guard::into_inner).transpose())
         };
         while let Some((key, value)) = next_row()? {
             if visit(&key, &value)? == ScanControl::Stop {

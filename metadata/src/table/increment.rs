@@ -8,14 +8,16 @@
 //! view.
 
 use super::change_log::ChangedKeys;
-use super::snapshot::{Row, SnapshotError, SnapshotSummary, Writer, read_chunks, split_row};
+use super::snapshot::{
+    Row, RowStreamWriter, SnapshotError, SnapshotSummary, read_chunks, split_first_row,
+};
 use super::{Changes, Space, Table, TableError};
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
 
 const MAGIC: &[u8; 8] = b"10-4incr";
 /// Memory limit for the keys of one run.
-const RUN_BYTES_MAX: usize = 32 << 20;
+const SORTED_RUN_BYTES_MAX: usize = 32 << 20;
 /// Approximate memory overhead per key.
 const KEY_OVERHEAD_BYTES: usize = 64;
 
@@ -26,7 +28,7 @@ pub fn write_increment(
     changed_keys: &ChangedKeys,
     out: &mut dyn Write,
 ) -> Result<SnapshotSummary, TableError> {
-    write_runs(table, changed_keys, out, RUN_BYTES_MAX)
+    write_runs(table, changed_keys, out, SORTED_RUN_BYTES_MAX)
 }
 
 fn write_runs(
@@ -35,7 +37,7 @@ fn write_runs(
     out: &mut dyn Write,
     run_bytes_max: usize,
 ) -> Result<SnapshotSummary, TableError> {
-    let mut writer = Writer::new(out, MAGIC)?;
+    let mut writer = RowStreamWriter::new(out, MAGIC)?;
     let (mut run, mut run_bytes) = (BTreeSet::new(), 0);
     let mut write_run = |run: &mut BTreeSet<(Space, Vec<u8>)>| {
         std::mem::take(run)
@@ -70,7 +72,7 @@ pub fn read_increment(
         let (mut changes, mut row_count) = (Changes::default(), 0);
         while !chunk.is_empty() {
             let (Row { space, key, value }, rest) =
-                split_row(chunk).ok_or(SnapshotError::Corrupt)?;
+                split_first_row(chunk).ok_or(SnapshotError::Corrupt)?;
             changes.set(space, key.to_vec(), value.map(<[u8]>::to_vec));
             row_count += 1;
             chunk = rest;
@@ -99,7 +101,7 @@ mod tests {
         fn snapshot_plus_increments_equals_later_snapshot(
             commits in prop::collection::vec(prop::collection::vec((0..3usize, 0..30u8, prop::option::of(any::<u8>())), 1..6), 3..40),
             backup_points in prop::collection::vec(any::<prop::sample::Index>(), 1..4),
-            run_bytes in prop_oneof![Just(1), Just(300), Just(RUN_BYTES_MAX)],
+            run_bytes in prop_oneof![Just(1), Just(300), Just(SORTED_RUN_BYTES_MAX)],
         ) {
             let dir = tempfile::tempdir().unwrap();
             let store = FjallStore::open(dir.path()).unwrap();

@@ -7,12 +7,12 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-type Rows = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
+type RowChanges = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 
 /// Rows to set (`Some`) and to remove (`None`), by space and key.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Changes {
-    spaces: [Rows; Space::COUNT],
+    spaces: [RowChanges; Space::COUNT],
 }
 
 impl Changes {
@@ -32,7 +32,7 @@ impl Changes {
     pub fn set(&mut self, space: Space, key: Vec<u8>, value: Option<Vec<u8>>) {
         self.spaces[space as usize].insert(key, value);
     }
-    fn rows(&self, space: Space) -> &Rows {
+    fn rows(&self, space: Space) -> &RowChanges {
         &self.spaces[space as usize]
     }
 }
@@ -56,7 +56,7 @@ pub struct Overlay<'a, T: Table + ?Sized> {
     changes: Changes,
     /// Cache of the base table's [`Space::State`] rows, since every command of a batch reads the
     /// same few rows.
-    state_cache: RefCell<Rows>,
+    state_cache: RefCell<RowChanges>,
 }
 
 impl<'a, T: Table + ?Sized> Overlay<'a, T> {

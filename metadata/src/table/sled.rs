@@ -252,9 +252,9 @@ fn load_tree(tree: &sled::Tree) -> Result<MemoryTable, TableError> {
     }
     let mut table = MemoryTable::default();
     for ((space, key), chunks) in rows {
-        let is_complete = chunks.keys().copied().map(usize::from).eq(0..chunks.len());
+        let has_contiguous_chunks = chunks.keys().copied().map(usize::from).eq(0..chunks.len());
         let row_key = (space, key);
-        if !is_complete || chunk_counts.get(&row_key) != Some(&chunks.len()) {
+        if !has_contiguous_chunks || chunk_counts.get(&row_key) != Some(&chunks.len()) {
             return Err(TableError::Corrupt(format!(
                 "a row in key space {} is missing some of its chunks",
                 space.name()

@@ -17,7 +17,7 @@ use std::io::{Read, Write};
 use thiserror::Error;
 
 const MAGIC: &[u8; 8] = b"10-4snap";
-const VERSION: u16 = 1;
+const FORMAT_VERSION: u16 = 1;
 const HEADER_BYTES: usize = 16;
 const ROW_HEADER_BYTES: usize = 9;
 const HASH_BYTES: usize = 16;
@@ -59,7 +59,7 @@ pub fn write_snapshot(
     table: &(impl Table + ?Sized),
     out: &mut dyn Write,
 ) -> Result<SnapshotSummary, TableError> {
-    let mut writer = Writer::new(out, MAGIC)?;
+    let mut writer = RowStreamWriter::new(out, MAGIC)?;
     for space in Space::ALL {
         table.scan(space, &[], &mut |key, value| {
             writer.write_row(space, key, Some(value))?;
@@ -75,7 +75,7 @@ pub fn digest(table: &(impl Table + ?Sized)) -> Result<[u8; HASH_BYTES], TableEr
 }
 
 /// Writes a stream of rows.
-pub(super) struct Writer<'a> {
+pub(super) struct RowStreamWriter<'a> {
     out: &'a mut dyn Write,
     hasher: blake3::Hasher,
     chunk: Vec<u8>,
@@ -83,10 +83,10 @@ pub(super) struct Writer<'a> {
     bytes: u64,
 }
 
-impl<'a> Writer<'a> {
+impl<'a> RowStreamWriter<'a> {
     /// Starts a stream with this magic number.
     pub(super) fn new(out: &'a mut dyn Write, magic: &[u8; 8]) -> Result<Self, TableError> {
-        let mut writer = Writer {
+        let mut writer = RowStreamWriter {
             out,
             hasher: blake3::Hasher::new(),
             chunk: Vec::new(),
@@ -164,7 +164,7 @@ impl<'a> Writer<'a> {
 fn header(magic: &[u8; 8]) -> [u8; HEADER_BYTES] {
     let mut header = [0; HEADER_BYTES];
     header[..8].copy_from_slice(magic);
-    header[8..10].copy_from_slice(&VERSION.to_le_bytes());
+    header[8..10].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
     header
 }
 
@@ -175,14 +175,15 @@ fn running_hash(hasher: &blake3::Hasher) -> [u8; HASH_BYTES] {
 }
 
 /// Callback for each row of a snapshot: space, key and value.
-pub(super) type RowVisitor<'a> = dyn FnMut(Space, &[u8], &[u8]) -> Result<(), TableError> + 'a;
+pub(super) type SnapshotRowVisitor<'a> =
+    dyn FnMut(Space, &[u8], &[u8]) -> Result<(), TableError> + 'a;
 
 /// Reads a snapshot, and visits each chunk's rows once the chunk is verified. The whole stream is
 /// intact only if this returns `Ok`, so the caller must be able to discard the rows already
 /// visited.
 pub(super) fn read_snapshot(
     input: &mut dyn Read,
-    visit: &mut RowVisitor<'_>,
+    visit: &mut SnapshotRowVisitor<'_>,
 ) -> Result<SnapshotSummary, TableError> {
     let mut last_row_key = None;
     read_chunks(input, MAGIC, &mut |chunk| {
@@ -197,7 +198,7 @@ pub(super) fn read_chunks(
     magic: &[u8; 8],
     visit: &mut dyn FnMut(&[u8]) -> Result<u64, TableError>,
 ) -> Result<SnapshotSummary, TableError> {
-    let mut reader = Reader {
+    let mut reader = RowStreamReader {
         input,
         hasher: blake3::Hasher::new(),
         bytes: 0,
@@ -235,13 +236,13 @@ pub(super) fn read_chunks(
     })
 }
 
-struct Reader<'a> {
+struct RowStreamReader<'a> {
     input: &'a mut dyn Read,
     hasher: blake3::Hasher,
     bytes: u64,
 }
 
-impl Reader<'_> {
+impl RowStreamReader<'_> {
     fn read_hashed(&mut self, bytes: &mut [u8]) -> Result<(), TableError> {
         self.read_unhashed(bytes)?;
         self.hasher.update(bytes);
@@ -287,11 +288,12 @@ impl Reader<'_> {
 fn visit_chunk(
     mut chunk: &[u8],
     last_row_key: &mut Option<(Space, Vec<u8>)>,
-    visit: &mut RowVisitor<'_>,
+    visit: &mut SnapshotRowVisitor<'_>,
 ) -> Result<u64, TableError> {
     let mut row_count = 0;
     while !chunk.is_empty() {
-        let (Row { space, key, value }, rest) = split_row(chunk).ok_or(SnapshotError::Corrupt)?;
+        let (Row { space, key, value }, rest) =
+            split_first_row(chunk).ok_or(SnapshotError::Corrupt)?;
         let value = value.ok_or(SnapshotError::Corrupt)?;
         if last_row_key.as_ref().is_some_and(|(last_space, last_key)| {
             (*last_space, last_key.as_slice()) >= (space, key)
@@ -310,7 +312,7 @@ fn visit_chunk(
 }
 
 /// Splits a chunk into its first row and the remaining bytes.
-pub(super) fn split_row(chunk: &[u8]) -> Option<(Row<'_>, &[u8])> {
+pub(super) fn split_first_row(chunk: &[u8]) -> Option<(Row<'_>, &[u8])> {
     let (row_header, rest) = chunk.split_first_chunk::<ROW_HEADER_BYTES>()?;
     let [space, k0, k1, k2, k3, v0, v1, v2, v3] = *row_header;
     let space = *Space::ALL.get(usize::from(space))?;

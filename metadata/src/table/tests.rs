@@ -81,7 +81,7 @@ fn sample_table() -> MemoryTable {
 }
 
 #[test]
-fn truncated_or_altered_snapshot_is_rejected_without_changes() {
+fn truncated_or_altered_snapshot_is_rejected_and_leaves_store_unchanged() {
     let bytes = snapshot_bytes(&sample_table());
     let store = MemoryStore::new();
     let is_rejected_without_changes = |bytes: &[u8]| {
@@ -229,14 +229,14 @@ fn killed_fjall_store_recovers_to_checkpoint_or_later_commit() {
     let dir = tempfile::tempdir().unwrap();
     let live_dir = dir.path().join("live");
     let store = FjallStore::open(&live_dir).unwrap();
-    let (mut model, mut snapshot_by_commit, mut checkpointed_commit) =
+    let (mut model, mut expected_snapshot_by_commit, mut checkpointed_commit) =
         (MemoryTable::default(), BTreeMap::new(), 0);
-    snapshot_by_commit.insert(0, snapshot_bytes(&model));
+    expected_snapshot_by_commit.insert(0, snapshot_bytes(&model));
     let mut lost_commit_counts = Vec::new();
     for commit_number in 1..=240u64 {
         store.commit(changes_for_commit(commit_number)).unwrap();
         model.apply(changes_for_commit(commit_number));
-        snapshot_by_commit.insert(commit_number, snapshot_bytes(&model));
+        expected_snapshot_by_commit.insert(commit_number, snapshot_bytes(&model));
         if commit_number % 50 == 0 {
             store.checkpoint().unwrap();
             checkpointed_commit = commit_number;
@@ -260,7 +260,7 @@ fn killed_fjall_store_recovers_to_checkpoint_or_later_commit() {
                 reopened_store
                     .read(|table| Ok(snapshot_bytes(table)))
                     .unwrap()
-                    == snapshot_by_commit[&last_applied],
+                    == expected_snapshot_by_commit[&last_applied],
                 "the recovered state should be exactly that of commit {last_applied}"
             );
             // Replaying the log from the recovered commit gives the same state as without the
@@ -274,7 +274,7 @@ fn killed_fjall_store_recovers_to_checkpoint_or_later_commit() {
                 reopened_store
                     .read(|table| Ok(snapshot_bytes(table)))
                     .unwrap()
-                    == snapshot_by_commit[&commit_number]
+                    == expected_snapshot_by_commit[&commit_number]
             );
             lost_commit_counts.push(commit_number - last_applied);
         }
@@ -292,25 +292,25 @@ fn killed_fjall_store_recovers_to_checkpoint_or_later_commit() {
 fn hole_in_unsynced_journal_loses_only_commits_since_checkpoint() {
     let dir = tempfile::tempdir().unwrap();
     let live_dir = dir.path().join("live");
-    let (mut model, mut snapshot_by_commit) = (MemoryTable::default(), Vec::new());
-    snapshot_by_commit.push(snapshot_bytes(&model));
+    let (mut model, mut expected_snapshot_by_commit) = (MemoryTable::default(), Vec::new());
+    expected_snapshot_by_commit.push(snapshot_bytes(&model));
     let store = FjallStore::open(&live_dir).unwrap();
-    let mut synced_bytes = 0;
+    let mut last_synced_offset = 0;
     for commit_number in 1..=60u64 {
         store.commit(changes_for_commit(commit_number)).unwrap();
         model.apply(changes_for_commit(commit_number));
-        snapshot_by_commit.push(snapshot_bytes(&model));
+        expected_snapshot_by_commit.push(snapshot_bytes(&model));
         if commit_number == 40 {
             store.checkpoint().unwrap();
             let journal = std::fs::read(live_dir.join("gen-1/0.jnl")).unwrap();
-            synced_bytes = journal.iter().rposition(|&byte| byte != 0).unwrap();
+            last_synced_offset = journal.iter().rposition(|&byte| byte != 0).unwrap();
         }
     }
     drop(store);
     let intact_journal = std::fs::read(live_dir.join("gen-1/0.jnl")).unwrap();
     let journal_end = intact_journal.iter().rposition(|&byte| byte != 0).unwrap();
     let mut recovered_commits = Vec::new();
-    for hole_offset in (synced_bytes + 1..journal_end).step_by(1777) {
+    for hole_offset in (last_synced_offset + 1..journal_end).step_by(1777) {
         let crash_image_dir = dir.path().join(format!("image-{hole_offset}"));
         copy_dir(&live_dir, &crash_image_dir);
         let mut torn_journal = intact_journal.clone();
@@ -327,7 +327,7 @@ fn hole_in_unsynced_journal_loses_only_commits_since_checkpoint() {
             reopened_store
                 .read(|table| Ok(snapshot_bytes(table)))
                 .unwrap()
-                == snapshot_by_commit[last_applied as usize]
+                == expected_snapshot_by_commit[last_applied as usize]
         );
         reopened_store
             .commit(changes_for_commit(last_applied + 1))
@@ -338,7 +338,7 @@ fn hole_in_unsynced_journal_loses_only_commits_since_checkpoint() {
             restarted_store
                 .read(|table| Ok(snapshot_bytes(table)))
                 .unwrap()
-                == snapshot_by_commit[last_applied as usize + 1]
+                == expected_snapshot_by_commit[last_applied as usize + 1]
         );
         std::fs::remove_dir_all(&crash_image_dir).unwrap();
         recovered_commits.push(last_applied);
@@ -361,21 +361,21 @@ fn sled_store_round_trips_large_values_that_grow_and_shrink() {
         SledStore::open(database, "cluster", std::sync::Arc::new(|| Ok(()))).unwrap()
     };
     let store = open();
-    let put = |store: &SledStore, bytes: usize| {
+    let put = |store: &SledStore, value_len: usize| {
         let base = MemoryTable::default();
         let mut overlay = Overlay::new(&base);
         overlay.put(
             Space::State,
             vec![1],
-            (0..bytes).map(|offset| offset as u8).collect(),
+            (0..value_len).map(|offset| offset as u8).collect(),
         );
         overlay.put(Space::State, vec![1, 0, 0], vec![3]);
         store.commit(overlay.into_changes()).unwrap();
     };
-    for bytes in [1_000_000, 14_336, 14_337, 0, 40_000] {
-        put(&store, bytes);
+    for value_len in [1_000_000, 14_336, 14_337, 0, 40_000] {
+        put(&store, value_len);
         let value = store.read(|table| table.get(Space::State, &[1])).unwrap();
-        assert_eq!(value.map(|value| value.len()), Some(bytes));
+        assert_eq!(value.map(|value| value.len()), Some(value_len));
     }
     store.checkpoint().unwrap();
     let expected_snapshot = store.read(|table| Ok(snapshot_bytes(table))).unwrap();
@@ -559,12 +559,13 @@ fn damaged_table_file_list_does_not_cause_table_files_to_be_deleted() {
             .count()
     };
     let current_file_bytes = std::fs::read(keyspace_dir.join("current")).unwrap();
-    let list_path = keyspace_dir.join(format!("v{}", current_file_bytes[0]));
-    let (intact_list, original_table_count) = (std::fs::read(&list_path).unwrap(), table_count());
+    let file_list_path = keyspace_dir.join(format!("v{}", current_file_bytes[0]));
+    let (intact_list, original_table_count) =
+        (std::fs::read(&file_list_path).unwrap(), table_count());
     for offset in (0..intact_list.len()).step_by(41) {
         let mut corrupted_list = intact_list.clone();
         corrupted_list[offset] ^= 1;
-        std::fs::write(&list_path, corrupted_list).unwrap();
+        std::fs::write(&file_list_path, corrupted_list).unwrap();
         let result = FjallStore::open(dir.path()).map(drop);
         assert!(
             matches!(result, Err(TableError::Damaged(_))),
@@ -572,7 +573,7 @@ fn damaged_table_file_list_does_not_cause_table_files_to_be_deleted() {
         );
         assert_eq!(table_count(), original_table_count);
     }
-    std::fs::write(&list_path, intact_list).unwrap();
+    std::fs::write(&file_list_path, intact_list).unwrap();
     assert!(
         FjallStore::open(dir.path())
             .unwrap()
@@ -634,7 +635,7 @@ fn journal_damage_older_than_flushed_data_is_not_mistaken_for_a_torn_write() {
 }
 
 #[test]
-fn tables_are_verified_after_worker_failure() {
+fn suspect_marker_makes_open_verify_all_rows() {
     let dir = tempfile::tempdir().unwrap();
     let store = FjallStore::open(dir.path()).unwrap();
     store
@@ -704,17 +705,17 @@ fn table_shrinks_after_half_its_rows_are_deleted() {
         ..thresholds
     };
     assert!(
-        !store.compact_deleted(&low_space_thresholds).unwrap(),
+        !store.compact_tombstones(&low_space_thresholds).unwrap(),
         "compaction should be skipped when free space is low"
     );
-    let (start_time, mut merge_count, mut idle_rounds) = (Instant::now(), 0, 0);
+    let (start_time, mut merge_count, mut attempts_without_merge) = (Instant::now(), 0, 0);
     // Keep trying for a while, since `compact_deleted` merges nothing while fjall's own compactions
     // run.
-    while idle_rounds < 20 {
-        if store.compact_deleted(&thresholds).unwrap() {
-            (merge_count, idle_rounds) = (merge_count + 1, 0);
+    while attempts_without_merge < 20 {
+        if store.compact_tombstones(&thresholds).unwrap() {
+            (merge_count, attempts_without_merge) = (merge_count + 1, 0);
         } else {
-            idle_rounds += 1;
+            attempts_without_merge += 1;
             std::thread::sleep(Duration::from_millis(20));
         }
         assert!(

@@ -97,18 +97,18 @@ impl TombstoneCompactor {
             .with_level_ratio_policy(vec![LEVEL_RATIO]);
         // Keep the rows that open views can still see.
         let gc_seqno = database.supervisor.snapshot_tracker.get_seqno_safe_to_gc();
-        let (old_version_id, was_busy) = (
+        let (lsm_version_before, was_fjall_compacting) = (
             tree.current_version().id(),
             database.active_compactions() > 0,
         );
         let result = tree.compact(Arc::new(strategy), gc_seqno);
-        let has_merged = result.is_ok() && tree.current_version().id() != old_version_id;
+        let has_merged = result.is_ok() && tree.current_version().id() != lsm_version_before;
         // Give up on the remaining tombstones after an error, or if nothing was merged. A retry
         // after an error would fail again, and leave its partial output on disk until the next
         // start. Do not give up if nothing was merged while fjall's own compactions were running,
         // because they lock the SSTables that they merge.
-        let is_busy = was_busy || database.active_compactions() > 0;
-        if result.is_err() || (!has_merged && !is_busy) {
+        let overlapped_fjall_compaction = was_fjall_compacting || database.active_compactions() > 0;
+        if result.is_err() || (!has_merged && !overlapped_fjall_compaction) {
             *unremovable_tombstones = tombstone_count;
         }
         self.has_obsolete_files |= has_merged;

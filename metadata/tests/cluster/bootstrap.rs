@@ -14,8 +14,8 @@ async fn replica_with_lost_store_cannot_reuse_its_id() {
     cluster.stop(3).await;
 
     // If only the log is lost, the replica detects the loss from its own directory.
-    let (log_dir, moved_log_dir) = (cluster.dir(3).join("log"), cluster.dir(3).join("aside"));
-    std::fs::rename(&log_dir, &moved_log_dir).unwrap();
+    let (log_dir, renamed_log_dir) = (cluster.dir(3).join("log"), cluster.dir(3).join("aside"));
+    std::fs::rename(&log_dir, &renamed_log_dir).unwrap();
     let error = cluster.start_replica(3).await.unwrap_err();
     assert!(matches!(error, StartError::Identity(_)), "{error}");
     assert!(error.to_string().contains("replace_lost = true"), "{error}");
@@ -42,7 +42,7 @@ async fn replica_with_lost_store_cannot_reuse_its_id() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bootstrap_rejects_existing_cluster_and_foreign_directory() {
+async fn start_fails_on_existing_cluster_other_replicas_directory_or_used_port() {
     let mut cluster = Cluster::start().await;
     cluster.connect().await;
     let new_replica_config = |cluster: &Cluster, id| {
@@ -63,11 +63,11 @@ async fn bootstrap_rejects_existing_cluster_and_foreign_directory() {
     assert!(matches!(error, StartError::ClusterExists { .. }), "{error}");
 
     cluster.stop(2).await;
-    let foreign_dir_config = MetadataServerConfig {
+    let config_with_replica_2_dir = MetadataServerConfig {
         dir: cluster.dir(2),
         ..new_replica_config(&cluster, 5)
     };
-    let error = MetadataServer::start(foreign_dir_config)
+    let error = MetadataServer::start(config_with_replica_2_dir)
         .await
         .err()
         .unwrap();
@@ -169,8 +169,8 @@ async fn start_with_retries(config: MetadataServerConfig) -> MetadataServer {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_bootstrap_requires_root_user() {
-    let mut cluster = Cluster::prepare(2_000).await;
+async fn root_user_is_required_only_until_bootstrap_completes() {
+    let mut cluster = Cluster::new_unstarted(2_000).await;
     cluster.start_together(&[2, 3], false).await;
     let config_without_root = MetadataServerConfig {
         bootstrap: true,

@@ -2,21 +2,21 @@
 
 use crate::harness::Cluster;
 use crate::members::wait_until_caught_up;
-use crate::service::retry_until_decided;
+use crate::service::retry_until_outcome_known;
 use std::cell::Cell;
-use tenfour_metadata_client::api::cluster::{IDENTITY_BYTES_MAX, IdentityChange};
+use tenfour_metadata_client::api::cluster::{IAM_DOCUMENT_BYTES_MAX, IdentityChange};
 use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection, ClusterReply};
 use tenfour_metadata_client::{ConfigScope, Metadata};
 
-async fn set_documents(metadata: &Metadata, documents: &[(&str, &str)]) -> ClusterReply {
+async fn set_iam_documents(metadata: &Metadata, documents: &[(&str, &str)]) -> ClusterReply {
     let documents: Vec<_> = documents
         .iter()
         .map(|(name, text)| ((*name).to_owned(), Some((*text).to_owned())))
         .collect();
-    retry_until_decided(async || {
+    retry_until_outcome_known(async || {
         let revision = metadata.refresh_config().await?.identities.revision;
         let change = IdentityChange {
-            revision,
+            expected_revision: revision,
             documents: documents.clone(),
             ..IdentityChange::default()
         };
@@ -30,7 +30,7 @@ async fn set_documents(metadata: &Metadata, documents: &[(&str, &str)]) -> Clust
 /// Writes 5 MiB of IAM documents, so that the configuration takes several pages.
 async fn write_large_config(metadata: &Metadata) {
     for number in 0..25 {
-        set_documents(
+        set_iam_documents(
             metadata,
             &[(&format!("m/{number}"), &"x".repeat(205 << 10))],
         )
@@ -40,20 +40,20 @@ async fn write_large_config(metadata: &Metadata) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn paged_config_load_is_consistent_under_changes() {
-    let mut cluster = Cluster::prepare_replicas(1, 2_000).await;
+async fn config_loaded_in_pages_is_consistent_despite_concurrent_changes() {
+    let mut cluster = Cluster::new_unstarted_with_replicas(1, 2_000).await;
     cluster.start_all(true).await;
     let metadata = cluster.connect().await;
     write_large_config(&metadata).await;
-    let oversized_text = "x".repeat(IDENTITY_BYTES_MAX);
+    let oversized_text = "x".repeat(IAM_DOCUMENT_BYTES_MAX);
     assert_eq!(
-        set_documents(&metadata, &[("m/0", &oversized_text)]).await,
+        set_iam_documents(&metadata, &[("m/0", &oversized_text)]).await,
         Err(ClusterRejection::IdentityTooLarge)
     );
 
     // Documents `a` and `z` are on the first and the last page, and always change together.
     let write_both_documents = async |number: u32| {
-        set_documents(
+        set_iam_documents(
             &metadata,
             &[("a", &number.to_string()), ("z", &number.to_string())],
         )
@@ -83,22 +83,22 @@ async fn paged_config_load_is_consistent_under_changes() {
     };
     tokio::join!(writer_loop, loader_loop);
 
-    let full_config = retry_until_decided(async || metadata.refresh_config().await).await;
-    let routing_config = retry_until_decided(async || {
+    let full_config = retry_until_outcome_known(async || metadata.refresh_config().await).await;
+    let routing_config = retry_until_outcome_known(async || {
         Metadata::connect_with_scope(cluster.client_config(), ConfigScope::RoutingOnly).await
     })
     .await
     .config();
     assert_eq!(
-        (routing_config.version, &routing_config.slots),
-        (full_config.version, &full_config.slots)
+        (routing_config.version, &routing_config.key_slot_owners),
+        (full_config.version, &full_config.key_slot_owners)
     );
     assert!(routing_config.users.is_empty() && routing_config.identities.documents.is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn returning_replica_catches_up_and_unchanged_config_entries_are_not_resent() {
-    let mut cluster = Cluster::prepare(1).await;
+    let mut cluster = Cluster::new_unstarted(1).await;
     cluster.start_all(true).await;
     let metadata = cluster.connect().await;
     cluster.stop(3).await;
@@ -108,11 +108,11 @@ async fn returning_replica_catches_up_and_unchanged_config_entries_are_not_resen
     }
     cluster.start_replica(3).await.unwrap();
     wait_until_caught_up(&metadata, 3).await;
-    let old_config = retry_until_decided(async || metadata.refresh_config().await).await;
+    let old_config = retry_until_outcome_known(async || metadata.refresh_config().await).await;
 
     cluster.stop(1).await;
-    set_documents(&metadata, &[("a", "new")]).await.unwrap();
-    let new_config = retry_until_decided(async || metadata.refresh_config().await).await;
+    set_iam_documents(&metadata, &[("a", "new")]).await.unwrap();
+    let new_config = retry_until_outcome_known(async || metadata.refresh_config().await).await;
     assert!(
         std::ptr::eq(
             &old_config.identities.documents["m/7"],

@@ -15,7 +15,7 @@ const OBJECTS_KEYSPACE: &str = "4";
 /// Returns a cluster with data, and the client that wrote it. Replica 3 is stopped. Its rows are in
 /// SSTable files rather than in fjall's journal, because it caught up by installing snapshots.
 async fn cluster_with_table_files() -> (Cluster, ObjectWriter) {
-    let mut cluster = Cluster::prepare(5).await;
+    let mut cluster = Cluster::new_unstarted(5).await;
     cluster.start_all(true).await;
     cluster.connect().await;
     let config = MetadataConfig {
@@ -98,7 +98,7 @@ async fn wait_until_replicas_match(cluster: &mut Cluster, metadata: &Metadata) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn damaged_table_is_fetched_from_peers_after_failed_apply() {
+async fn damaged_tables_are_replaced_with_a_peers_copy_after_apply_fails() {
     let (mut cluster, writer) = cluster_with_table_files().await;
     corrupt_table_files(
         &cluster.dir(3),

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::cluster::Heartbeat;
-use tenfour_metadata_client::api::index::IndexDone;
+use tenfour_metadata_client::api::index::IndexSuccess;
 use tenfour_metadata_client::api::{IndexQuery, Precondition};
 use tenfour_metadata_client::{Metadata, MetadataConfig, MetadataError, MetadataStatus};
 
@@ -58,7 +58,7 @@ async fn failover_takes_under_3_seconds_and_loses_nothing() {
             .commit(resend_group, envelope.clone())
             .await
             .unwrap(),
-        Ok(IndexDone::Done)
+        Ok(IndexSuccess::Done)
     );
     writer.write("twice", 2).await;
 
@@ -117,7 +117,7 @@ async fn failover_takes_under_3_seconds_and_loses_nothing() {
             .commit(resend_group, envelope)
             .await
             .unwrap(),
-        Ok(IndexDone::Done)
+        Ok(IndexSuccess::Done)
     );
     assert_eq!(writer.read_etag_byte("twice").await, Some(2));
     assert_eq!(
@@ -221,7 +221,7 @@ async fn partitioned_leader_serves_no_reads_or_writes() {
             .commit(group, unacknowledged_put)
             .await
             .unwrap(),
-        Ok(IndexDone::Done)
+        Ok(IndexSuccess::Done)
     );
     assert_eq!(majority_writer.read_etag_byte(key).await, Some(66));
     ticket.mark_decided();
@@ -229,7 +229,7 @@ async fn partitioned_leader_serves_no_reads_or_writes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn partitioned_leader_can_lead_again_after_its_peers_purge_their_logs() {
-    let mut cluster = Cluster::prepare(5).await;
+    let mut cluster = Cluster::new_unstarted(5).await;
     cluster.start_all(true).await;
     cluster.connect().await;
     let config = MetadataConfig {
@@ -301,7 +301,7 @@ async fn partitioned_leader_can_lead_again_after_its_peers_purge_their_logs() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn returning_replica_catches_up_from_log_archive() {
-    let mut cluster = Cluster::prepare(5).await;
+    let mut cluster = Cluster::new_unstarted(5).await;
     cluster.log_archive_bytes = 1 << 30;
     cluster.start_all(true).await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
@@ -319,7 +319,7 @@ async fn returning_replica_catches_up_from_log_archive() {
         let groups = status.groups().filter(|view| view.group.0 > 0);
         groups.map(|view| view.last_log_index).collect()
     };
-    let initial_log_indexes = last_log_indexes(&fetch_status(&writer.metadata).await);
+    let last_indexes_before_purge = last_log_indexes(&fetch_status(&writer.metadata).await);
     for server in cluster.servers.values() {
         server.checkpoint().await;
     }
@@ -331,9 +331,9 @@ async fn returning_replica_catches_up_from_log_archive() {
             .iter()
             .flat_map(|(_, replica)| &replica.groups);
         let mut group_views = views.filter(|view| view.group.0 > 0);
-        if group_views
-            .all(|view| view.purged_index + 10 > initial_log_indexes[usize::from(view.group.0) - 1])
-        {
+        if group_views.all(|view| {
+            view.purged_index + 10 > last_indexes_before_purge[usize::from(view.group.0) - 1]
+        }) {
             break;
         }
         assert!(
@@ -390,7 +390,7 @@ async fn data_survives_full_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn removing_log_directory_is_fatal() {
+async fn removing_log_directory_stops_only_that_replica() {
     let cluster = Cluster::start().await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
     writer.write("key", 1).await;

@@ -75,18 +75,21 @@ pub struct Cluster {
 impl Cluster {
     /// Starts and bootstraps three replicas.
     pub async fn start() -> Self {
-        let mut cluster = Self::prepare(2_000).await;
+        let mut cluster = Self::new_unstarted(2_000).await;
         cluster.start_all(true).await;
         cluster
     }
 
     /// Prepares three replicas without starting them. A `log_retained_entries` below 2,000 also
     /// disables the log archive, so that lagging replicas need snapshots.
-    pub async fn prepare(log_retained_entries: u64) -> Self {
-        Self::prepare_replicas(3, log_retained_entries).await
+    pub async fn new_unstarted(log_retained_entries: u64) -> Self {
+        Self::new_unstarted_with_replicas(3, log_retained_entries).await
     }
 
-    pub async fn prepare_replicas(replica_count: u64, log_retained_entries: u64) -> Self {
+    pub async fn new_unstarted_with_replicas(
+        replica_count: u64,
+        log_retained_entries: u64,
+    ) -> Self {
         let addresses: BTreeMap<u64, SocketAddr> =
             (1..=replica_count).map(|id| (id, free_address())).collect();
         let (mut proxies, snapshot_gate) = (BTreeMap::new(), Arc::<SnapshotGate>::default());
@@ -240,7 +243,7 @@ impl Cluster {
     /// Limits the rate at which each peer sends to replica `id`. All connections of one peer share
     /// the limit.
     pub fn throttle(&self, id: u64, bytes_per_second: u64) {
-        self.links_to(id).for_each(|link| {
+        self.shapers_towards(id).for_each(|link| {
             link.bytes_per_second
                 .store(bytes_per_second, Ordering::Relaxed);
         });
@@ -248,16 +251,16 @@ impl Cluster {
 
     /// Returns the total bytes that the peers have sent to replica `id`.
     pub fn bytes_sent_to(&self, id: u64) -> u64 {
-        self.links_to(id)
+        self.shapers_towards(id)
             .map(|link| link.bytes_sent.load(Ordering::Relaxed))
             .sum()
     }
 
-    fn links_to(&self, id: u64) -> impl Iterator<Item = &Link> {
+    fn shapers_towards(&self, id: u64) -> impl Iterator<Item = &TrafficShaper> {
         self.proxies
             .iter()
             .filter(move |((_, to_id), _)| *to_id == id)
-            .map(|(_, proxy)| &*proxy.link)
+            .map(|(_, proxy)| &*proxy.upstream_shaper)
     }
 
     /// Starts a proxy in front of a replica that was added later, so that `snapshot_gate` can delay
@@ -474,15 +477,15 @@ impl SnapshotGate {
 
 /// Rate limit and byte counter for one direction of traffic through a proxy.
 #[derive(Default)]
-struct Link {
+struct TrafficShaper {
     /// Rate limit; 0 means unlimited.
     bytes_per_second: AtomicU64,
     bytes_sent: AtomicU64,
     transmit_lock: tokio::sync::Mutex<()>,
 }
 
-impl Link {
-    async fn transmit(&self, byte_count: usize) {
+impl TrafficShaper {
+    async fn count_and_throttle(&self, byte_count: usize) {
         self.bytes_sent
             .fetch_add(byte_count as u64, Ordering::Relaxed);
         if let bytes_per_second @ 1.. = self.bytes_per_second.load(Ordering::Relaxed) {
@@ -501,7 +504,7 @@ struct Proxy {
     partition_flag: Arc<watch::Sender<bool>>,
     reset_signal: Arc<Notify>,
     /// Throttles and counts the traffic from the connecting replica to the upstream replica.
-    link: Arc<Link>,
+    upstream_shaper: Arc<TrafficShaper>,
 }
 
 impl Proxy {
@@ -510,7 +513,7 @@ impl Proxy {
         let address = listener.local_addr().unwrap();
         let shared_partition_flag = Arc::new(watch::Sender::new(false));
         let shared_reset_signal = Arc::new(Notify::new());
-        let link = Arc::<Link>::default();
+        let link = Arc::<TrafficShaper>::default();
         let (partition_flag, reset_signal, outbound_link) = (
             Arc::clone(&shared_partition_flag),
             Arc::clone(&shared_reset_signal),
@@ -523,7 +526,8 @@ impl Proxy {
                     Arc::clone(&reset_signal),
                     Arc::clone(&snapshot_gate),
                 );
-                let (outbound_link, inbound_link) = (Arc::clone(&outbound_link), Link::default());
+                let (outbound_link, inbound_link) =
+                    (Arc::clone(&outbound_link), TrafficShaper::default());
                 tokio::spawn(async move {
                     let Ok(upstream) = TcpStream::connect(upstream_address).await else {
                         return;
@@ -542,7 +546,7 @@ impl Proxy {
             address,
             partition_flag: shared_partition_flag,
             reset_signal: shared_reset_signal,
-            link,
+            upstream_shaper: link,
         }
     }
 }
@@ -552,14 +556,14 @@ async fn forward(
     mut writer: tokio::net::tcp::OwnedWriteHalf,
     mut partition_flag: watch::Receiver<bool>,
     snapshot_gate: &SnapshotGate,
-    link: &Link,
+    link: &TrafficShaper,
 ) {
     let mut buffer = vec![0; 64 << 10];
     while let Ok(read_len @ 1..) = reader.read(&mut buffer).await {
         snapshot_gate.wait_for_turn(&buffer[..read_len]).await;
         // Forward in small pieces, so that connections that share a rate limit get equal turns.
         for packet in buffer[..read_len].chunks(8 << 10) {
-            link.transmit(packet.len()).await;
+            link.count_and_throttle(packet.len()).await;
             if partition_flag
                 .wait_for(|is_partitioned| !is_partitioned)
                 .await

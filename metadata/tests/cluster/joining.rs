@@ -9,7 +9,7 @@ use tenfour_types::HostPort;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn valid_token_receives_join_handler_payload() {
-    let mut cluster = Cluster::prepare_replicas(1, 2_000).await;
+    let mut cluster = Cluster::new_unstarted_with_replicas(1, 2_000).await;
     // A payload larger than a socket buffer.
     let payload = vec![7; 3 << 20];
     let expected_payload = payload.clone();
@@ -41,9 +41,9 @@ async fn valid_token_receives_join_handler_payload() {
         join(cluster_key(), 8).await.err(),
         Some(JoinError::Rejected("it was revoked".to_owned()))
     );
-    let foreign_key = ClusterKey::from_bytes([8; 32]);
+    let other_clusters_key = ClusterKey::from_bytes([8; 32]);
     assert_eq!(
-        join(foreign_key, 7).await.err(),
+        join(other_clusters_key, 7).await.err(),
         Some(JoinError::UnknownToken(address.clone()))
     );
 }

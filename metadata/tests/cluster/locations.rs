@@ -43,7 +43,7 @@ fn move_command(group: MetaGroupId, from_replica: u64, to_replica: u64) -> Clust
 }
 
 /// Waits until no move is in progress.
-async fn wait_for_moves(metadata: &Metadata) {
+async fn wait_until_no_group_is_moving(metadata: &Metadata) {
     let start_time = Instant::now();
     while let Some(current_move) = metadata.locations().await.unwrap().unwrap().current_move {
         assert!(start_time.elapsed() < TIMEOUT, "{current_move:?}");
@@ -90,16 +90,16 @@ async fn group_moves_away_and_back_under_load_and_its_old_data_is_removed() {
     let (metadata, group) = (writer.metadata.clone(), MetaGroupId(2));
     let write_load = WriteLoad::start(&writer);
     // Move the group off its current leader.
-    let leader = wait_for_leader(&metadata, group).await;
-    let followers: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
+    let original_leader = wait_for_leader(&metadata, group).await;
+    let followers: Vec<u64> = (1..=3).filter(|id| *id != original_leader).collect();
     metadata
-        .cluster_command(move_command(group, leader, 4))
+        .cluster_command(move_command(group, original_leader, 4))
         .await
         .unwrap()
         .unwrap();
-    wait_for_moves(&metadata).await;
+    wait_until_no_group_is_moving(&metadata).await;
     wait_until_hosted_on(&metadata, group, &[followers[0], followers[1], 4]).await;
-    let group_dir = cluster.dir(leader).join("group-2");
+    let group_dir = cluster.dir(original_leader).join("group-2");
     let start_time = Instant::now();
     while group_dir.exists() {
         assert!(
@@ -109,13 +109,13 @@ async fn group_moves_away_and_back_under_load_and_its_old_data_is_removed() {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     // A replica remembers across a restart that it has left a group.
-    cluster.stop(leader).await;
-    cluster.start_replica(leader).await.unwrap();
+    cluster.stop(original_leader).await;
+    cluster.start_replica(original_leader).await.unwrap();
     assert!(!group_dir.exists());
     wait_until_hosted_on(&metadata, group, &[followers[0], followers[1], 4]).await;
 
     let repeated_move_reply = metadata
-        .cluster_command(move_command(group, leader, 4))
+        .cluster_command(move_command(group, original_leader, 4))
         .await
         .unwrap();
     assert_eq!(
@@ -123,12 +123,12 @@ async fn group_moves_away_and_back_under_load_and_its_old_data_is_removed() {
         Err(ClusterRejection::CannotMove(group))
     );
     metadata
-        .cluster_command(move_command(group, followers[0], leader))
+        .cluster_command(move_command(group, followers[0], original_leader))
         .await
         .unwrap()
         .unwrap();
-    wait_for_moves(&metadata).await;
-    wait_until_hosted_on(&metadata, group, &[followers[1], leader, 4]).await;
+    wait_until_no_group_is_moving(&metadata).await;
+    wait_until_hosted_on(&metadata, group, &[followers[1], original_leader, 4]).await;
     // Check that the original leader is a voter again: with `followers[1]` stopped, the group needs
     // it for a majority.
     cluster.stop(followers[1]).await;
@@ -157,7 +157,7 @@ async fn move_resumes_after_replica_restarts() {
             cluster.start_replica(leader_id).await.unwrap();
         }
     }
-    wait_for_moves(&metadata).await;
+    wait_until_no_group_is_moving(&metadata).await;
     wait_until_hosted_on(&metadata, group, &[2, 3, 4]).await;
 
     // Splitting the moved group must create the child on the replicas that now host the parent.
@@ -226,7 +226,7 @@ async fn replica_removes_its_copy_of_a_group_that_moved_away_while_it_was_down()
         .await
         .unwrap()
         .unwrap();
-    wait_for_moves(&metadata).await;
+    wait_until_no_group_is_moving(&metadata).await;
     wait_until_hosted_on(&metadata, child_group, &[1, 3, 4]).await;
     let group_dir = cluster.dir(2).join(format!("group-{}", child_group.0));
     assert!(group_dir.exists());
@@ -268,11 +268,11 @@ async fn move_to_dead_replica_can_be_cancelled() {
             .is_some()
     );
     metadata
-        .cluster_command(ClusterCommand::CancelMove)
+        .cluster_command(ClusterCommand::CancelGroupMove)
         .await
         .unwrap()
         .unwrap();
-    wait_for_moves(&metadata).await;
+    wait_until_no_group_is_moving(&metadata).await;
     wait_until_hosted_on(&metadata, group, &[1, 2, 3]).await;
     assert_eq!(writer.read_etag_byte("meanwhile").await, Some(1));
     cluster.stop_all().await;
@@ -280,7 +280,7 @@ async fn move_to_dead_replica_can_be_cancelled() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn moving_group_survives_replica_loss_before_new_replica_has_data() {
-    let mut cluster = Cluster::prepare(5).await;
+    let mut cluster = Cluster::new_unstarted(5).await;
     cluster.start_all(true).await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
     let (metadata, group) = (writer.metadata.clone(), writer.group("key"));
@@ -307,9 +307,9 @@ async fn moving_group_survives_replica_loss_before_new_replica_has_data() {
         .allowed_count
         .send_replace(initial_snapshot_count);
     let leader = wait_for_leader(&metadata, group).await;
-    let source_replica = leader % 3 + 1;
+    let departing_follower = leader % 3 + 1;
     metadata
-        .cluster_command(move_command(group, source_replica, 4))
+        .cluster_command(move_command(group, departing_follower, 4))
         .await
         .unwrap()
         .unwrap();
@@ -331,8 +331,8 @@ async fn moving_group_survives_replica_loss_before_new_replica_has_data() {
 
     cluster.snapshot_gate.allowed_count.send_replace(u64::MAX);
     cluster.start_replica(leader).await.unwrap();
-    wait_for_moves(&metadata).await;
-    wait_until_hosted_on(&metadata, group, &[leader, source_replica % 3 + 1, 4]).await;
+    wait_until_no_group_is_moving(&metadata).await;
+    wait_until_hosted_on(&metadata, group, &[leader, departing_follower % 3 + 1, 4]).await;
     fourth_replica.shutdown().await;
     cluster.stop_all().await;
 }

@@ -10,7 +10,7 @@ use tenfour_types::MetaGroupId;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lagging_replica_catches_up_by_snapshot() {
-    let mut cluster = Cluster::prepare(5).await;
+    let mut cluster = Cluster::new_unstarted(5).await;
     cluster.start_all(true).await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
     cluster.stop(3).await;
@@ -33,8 +33,8 @@ async fn lagging_replica_catches_up_by_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn replica_catches_up_despite_purge_during_snapshot() {
-    let mut cluster = Cluster::prepare(5).await;
+async fn replica_catches_up_although_logs_are_purged_during_its_snapshot_transfer() {
+    let mut cluster = Cluster::new_unstarted(5).await;
     cluster.start_all(true).await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
     cluster.stop(3).await;
@@ -69,7 +69,7 @@ async fn replica_catches_up_despite_purge_during_snapshot() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lost_replica_is_replaced() {
-    let mut cluster = Cluster::prepare(5).await;
+    let mut cluster = Cluster::new_unstarted(5).await;
     cluster.start_all(true).await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
     for number in 0..40u8 {
@@ -212,7 +212,7 @@ async fn replicas_with_lost_stores_rejoin_until_no_original_replica_is_left() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_replicas_with_lost_stores_both_rejoin() {
-    let mut cluster = Cluster::prepare_replicas(5, 5).await;
+    let mut cluster = Cluster::new_unstarted_with_replicas(5, 5).await;
     cluster.replace_lost = true;
     cluster.start_all(true).await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
@@ -228,7 +228,7 @@ async fn two_replicas_with_lost_stores_both_rejoin() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_survives_migration_of_all_replicas() {
-    let mut cluster = Cluster::prepare(5).await;
+    let mut cluster = Cluster::new_unstarted(5).await;
     cluster.start_all(true).await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
     writer.write("before", 1).await;
@@ -301,7 +301,7 @@ async fn client_survives_migration_of_all_replicas() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rejoining_replica_finds_moved_peers() {
+async fn rejoining_replica_uses_discovered_peers_if_configured_ones_are_gone() {
     let mut cluster = Cluster::start().await;
     let metadata = cluster.connect().await;
     let mut new_replicas = Vec::new();
@@ -359,7 +359,7 @@ async fn lost_learner_does_not_block_rejoin() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rejoin_succeeds_if_lost_member_is_removed_meanwhile() {
+async fn rejoin_succeeds_if_replicas_old_id_is_removed_meanwhile() {
     let (mut cluster, writer) = start_cluster_with_replace_lost().await;
     cluster.stop(3).await;
     std::fs::remove_dir_all(cluster.dir(3)).unwrap();
@@ -423,7 +423,7 @@ async fn concurrent_joins_succeed_when_removed_replica_is_contacted_first() {
 /// Starts a cluster with `replace_lost`, and purges its logs so that a rejoining replica needs a
 /// snapshot.
 async fn start_cluster_with_replace_lost() -> (Cluster, ObjectWriter) {
-    let mut cluster = Cluster::prepare(5).await;
+    let mut cluster = Cluster::new_unstarted(5).await;
     cluster.replace_lost = true;
     cluster.start_all(true).await;
     let writer = ObjectWriter::new(cluster.connect().await).await;

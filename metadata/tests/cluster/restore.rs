@@ -11,13 +11,17 @@ use tenfour_metadata::restore::{
     stage_restore,
 };
 use tenfour_metadata_client::api::cluster::{BucketChange, ClusterSuccess, ObjectLock};
-use tenfour_metadata_client::api::index::{DeleteConditions, IndexDone, IndexResponse, NewVersion};
+use tenfour_metadata_client::api::index::{
+    DeleteConditions, IndexResponse, IndexSuccess, NewVersion,
+};
 use tenfour_metadata_client::api::{
     ClusterCommand, ClusterQuery, ClusterResponse, IndexCommand, IndexQuery, IndexRejection,
     Precondition,
 };
-use tenfour_metadata_client::backup::{Backup, Catalogue, Chain, Chains, GroupSnapshot, UsedIds};
-use tenfour_metadata_client::{Export, LogPositions, Metadata};
+use tenfour_metadata_client::backup::{
+    Backup, Catalogue, Chain, GroupSnapshot, SmallestChains, UsedIds,
+};
+use tenfour_metadata_client::{Export, GroupLogIndexes, Metadata};
 use tenfour_types::{
     Attributes, BucketName, HostPort, LeaseId, ObjectKey, Retention, RetentionMode, VersionId,
     VersionRef, Versioning,
@@ -29,16 +33,16 @@ async fn take_full_backup(metadata: &Metadata) -> (Catalogue, Vec<Vec<u8>>) {
 }
 
 async fn collect_exports(exports: Vec<Export>, backup_number: u64) -> (Catalogue, Vec<Vec<u8>>) {
-    let (mut group_snapshots, mut snapshots) = (Vec::new(), Vec::new());
+    let (mut catalogue_entries, mut snapshots) = (Vec::new(), Vec::new());
     for mut export in exports {
         let mut snapshot = Vec::new();
         while let Some(chunk) = export.next_chunk().await.unwrap() {
             snapshot.extend(chunk);
         }
         let bytes = snapshot.len() as u64;
-        group_snapshots.push(GroupSnapshot {
+        catalogue_entries.push(GroupSnapshot {
             group: export.group,
-            applied: export.applied,
+            applied: export.applied_index,
             first_chunk: 1,
             chunk_count: 1,
             bytes,
@@ -50,14 +54,14 @@ async fn collect_exports(exports: Vec<Export>, backup_number: u64) -> (Catalogue
             cluster: CLUSTER,
             number: backup_number,
             created_ms: 1,
-            snapshots: group_snapshots,
+            snapshots: catalogue_entries,
         },
         snapshots,
     )
 }
 
 /// Returns a backup's log position in each metadata group other than group 0.
-fn log_positions(catalogue: &Catalogue) -> LogPositions {
+fn log_positions(catalogue: &Catalogue) -> GroupLogIndexes {
     catalogue
         .snapshots
         .iter()
@@ -109,7 +113,7 @@ async fn put_retained_version(writer: &ObjectWriter, key: &str, etag_byte: u8) -
         .unwrap()
         .unwrap();
     ticket.mark_decided();
-    let IndexDone::Version(version) = result else {
+    let IndexSuccess::Version(version) = result else {
         panic!("{result:?}")
     };
     version
@@ -212,7 +216,7 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
     let original_locations = locations.clone();
     let used_ids = UsedIds {
         lease: post_backup_lease_id,
-        backup: 6,
+        highest_backup_number: 6,
         disks: Vec::new(),
     };
     let run_restore = move |truncate_snapshot: bool| {
@@ -244,7 +248,7 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
     assert!(
         matches!(
             run_restore(false).await.unwrap(),
-            Err(RestoreError::Occupied(_))
+            Err(RestoreError::DestinationOccupied(_))
         ),
         "the restore should fail while the directories hold data"
     );
@@ -305,7 +309,7 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
             key: ObjectKey::new("kept").unwrap(),
             version: Some(VersionRef::Id(version)),
             conditions: DeleteConditions::default(),
-            marker: NewVersion {
+            marker_params: NewVersion {
                 versioning: Versioning::Enabled,
                 ..NewVersion::default()
             },
@@ -360,7 +364,7 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn incremental_chain_restores_any_point_across_failovers() {
+async fn each_incremental_backup_is_restorable_despite_replica_restarts() {
     let mut cluster = Cluster::start().await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
     for key_number in 0..40u8 {
@@ -422,7 +426,7 @@ async fn incremental_chain_restores_any_point_across_failovers() {
     assert!(
         writer
             .metadata
-            .export_since(&LogPositions::new())
+            .export_since(&GroupLogIndexes::new())
             .await
             .unwrap()
             .is_none(),
@@ -443,7 +447,7 @@ async fn incremental_chain_restores_any_point_across_failovers() {
                 },
             );
         }
-        let chain = Chains::new(&backups)
+        let chain = SmallestChains::new(&backups)
             .chain_to(restored_backup_number)
             .unwrap();
         let stored_snapshots = stored_snapshots.clone();
@@ -518,7 +522,7 @@ async fn incremental_chain_restores_any_point_across_failovers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cluster_is_restored_from_last_replica_and_others_rejoin() {
+async fn cluster_is_restored_from_sole_surviving_replica_and_others_rejoin() {
     let mut cluster = Cluster::start().await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
     for key_number in 0..40u8 {

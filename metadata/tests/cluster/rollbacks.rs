@@ -16,13 +16,13 @@ const OBJECT_COUNT: u8 = 50;
 async fn roll_back_replica_2() -> (Cluster, ObjectWriter) {
     let mut cluster = Cluster::start().await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
-    let (replica_dir, backup_dir) = (cluster.dir(2), cluster.dir(2).with_extension("copy"));
+    let (replica_dir, earlier_copy_dir) = (cluster.dir(2), cluster.dir(2).with_extension("copy"));
     wait_until_caught_up(&writer.metadata, 2).await;
     cluster.stop(2).await;
     assert!(
         Command::new("cp")
             .arg("-a")
-            .args([&replica_dir, &backup_dir])
+            .args([&replica_dir, &earlier_copy_dir])
             .status()
             .unwrap()
             .success()
@@ -37,7 +37,7 @@ async fn roll_back_replica_2() -> (Cluster, ObjectWriter) {
     wait_until_caught_up(&writer.metadata, 1).await;
     cluster.stop(2).await;
     fs::remove_dir_all(&replica_dir).unwrap();
-    fs::rename(&backup_dir, &replica_dir).unwrap();
+    fs::rename(&earlier_copy_dir, &replica_dir).unwrap();
     (cluster, writer)
 }
 
@@ -97,7 +97,7 @@ async fn stale_replicas_do_not_outvote_up_to_date_replica() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn replica_stops_if_majority_lost_its_writes() {
+async fn replica_stops_if_majority_has_lost_writes_that_it_applied() {
     let (mut cluster, writer) = roll_back_replica_2().await;
     cluster.servers[&1].checkpoint().await;
     cluster.stop(1).await;

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::cluster::{
     BucketSettings, ClusterSuccess, GcProgress, Heartbeat, ObjectLock, RepairProgress,
 };
-use tenfour_metadata_client::api::index::{IndexDone, IndexResponse, StripeSelector};
+use tenfour_metadata_client::api::index::{IndexResponse, IndexSuccess, StripeSelector};
 use tenfour_metadata_client::api::{
     ClusterCommand, ClusterQuery, ClusterRejection, ClusterResponse, IndexQuery, IndexRejection,
     ListEntry, ListRequest, Precondition,
@@ -60,7 +60,7 @@ async fn duplicate_command_applies_once() {
         .commit(group, envelope.clone())
         .await
         .unwrap();
-    assert_eq!(first_reply, Ok(IndexDone::Done));
+    assert_eq!(first_reply, Ok(IndexSuccess::Done));
     writer.write("key", 2).await;
     assert_eq!(
         writer.metadata.commit(group, envelope).await.unwrap(),
@@ -115,7 +115,7 @@ async fn concurrent_commands_share_log_entries() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn secondary_index_is_built_automatically() {
+async fn stripe_index_backfill_completes_automatically() {
     let cluster = Cluster::start().await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
     for number in 0..9 {
@@ -135,7 +135,7 @@ async fn secondary_index_is_built_automatically() {
             .iter()
             .map(|row| StripeSelector::Group(row.group))
             .collect();
-        let query = IndexQuery::StripesAt {
+        let query = IndexQuery::StripesMatching {
             selectors,
             after: None,
             limit: 99,
@@ -143,8 +143,8 @@ async fn secondary_index_is_built_automatically() {
         let start_time = Instant::now();
         let indexed_rows = loop {
             match query_group(query.clone()).await {
-                IndexResponse::StripesAt(Some(page)) => break page.items,
-                IndexResponse::StripesAt(None) => assert!(start_time.elapsed() < TIMEOUT),
+                IndexResponse::StripesMatching(Some(page)) => break page.items,
+                IndexResponse::StripesMatching(None) => assert!(start_time.elapsed() < TIMEOUT),
                 other => panic!("{other:?}"),
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -163,7 +163,7 @@ async fn total_applied_entries(metadata: &Metadata) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bucket_command_returns_after_all_fences_commit() {
+async fn create_bucket_returns_only_after_all_groups_have_the_new_config() {
     let cluster = Cluster::start().await;
     let metadata = cluster.connect().await;
     let name = BucketName::new("fenced").unwrap();
@@ -336,7 +336,7 @@ async fn node_is_marked_down_when_silent_and_up_when_heartbeats_resume() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cluster_time_follows_majority_and_is_committed_only_when_needed() {
+async fn cluster_time_follows_majority_of_node_clocks_once_a_bucket_needs_it() {
     let cluster = Cluster::start().await;
     let metadata = cluster.connect().await;
     for node in 1..=3 {
@@ -468,7 +468,7 @@ async fn node_opening_its_disks_is_down_despite_heartbeats() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn readmitted_node_is_not_marked_out_before_the_full_timeout() {
-    let (mut cluster, out_timeout) = (Cluster::prepare(2_000).await, Duration::from_secs(4));
+    let (mut cluster, out_timeout) = (Cluster::new_unstarted(2_000).await, Duration::from_secs(4));
     let start_futures = futures::future::join_all((1..=3).map(async |id| {
         let mut config = cluster.config(id);
         (config.bootstrap, config.node_out_after) = (id == 1, Some(out_timeout));
@@ -523,7 +523,7 @@ async fn readmitted_node_is_not_marked_out_before_the_full_timeout() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watermarks_prune_replies_and_stop_at_undecided_commands() {
+async fn command_watermark_does_not_pass_a_command_whose_outcome_is_unknown() {
     let cluster = Cluster::start().await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
     let group = writer.group("key");
@@ -535,7 +535,7 @@ async fn watermarks_prune_replies_and_stop_at_undecided_commands() {
             .commit(group, envelope.clone())
             .await
             .unwrap(),
-        Ok(IndexDone::Done)
+        Ok(IndexSuccess::Done)
     );
     writer.write("other", 2).await;
     writer.lease.publish().await.unwrap();
@@ -545,7 +545,7 @@ async fn watermarks_prune_replies_and_stop_at_undecided_commands() {
             .commit(group, envelope.clone())
             .await
             .unwrap(),
-        Ok(IndexDone::Done)
+        Ok(IndexSuccess::Done)
     );
     first_pending_command.mark_decided();
     writer.lease.publish().await.unwrap();
@@ -571,7 +571,7 @@ async fn watermarks_prune_replies_and_stop_at_undecided_commands() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn large_backlog_of_overwritten_data_is_released_after_read_ends() {
+async fn large_backlog_of_overwritten_data_is_freed_after_read_ends() {
     let cluster = Cluster::start().await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
     let group = writer.group("key");
@@ -611,7 +611,9 @@ async fn large_backlog_of_overwritten_data_is_released_after_read_ends() {
 
 /// Retries an idempotent command until its outcome is known. On a busy machine, committing a large
 /// entry can time out.
-pub async fn retry_until_decided<T>(attempt: impl AsyncFn() -> Result<T, MetadataError>) -> T {
+pub async fn retry_until_outcome_known<T>(
+    attempt: impl AsyncFn() -> Result<T, MetadataError>,
+) -> T {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         match attempt().await {
@@ -625,7 +627,7 @@ pub async fn retry_until_decided<T>(attempt: impl AsyncFn() -> Result<T, Metadat
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn command_size_is_limited_to_entry_size() {
+async fn command_larger_than_a_raft_entry_is_rejected() {
     let cluster = Cluster::start().await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
     let group = writer.group("large");
@@ -643,7 +645,7 @@ async fn command_size_is_limited_to_entry_size() {
     };
     // Commands of the maximum size take one log entry each, and replicate to all replicas.
     for _ in 0..6 {
-        let reply = retry_until_decided(async || {
+        let reply = retry_until_outcome_known(async || {
             writer.metadata.commit(group, put_with_etags(57_000)).await
         })
         .await;

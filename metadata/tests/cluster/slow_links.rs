@@ -75,7 +75,7 @@ async fn replica_catches_up_over_slow_link_without_retransmissions() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn voter_that_makes_no_progress_counts_as_behind() {
+async fn partitioned_voter_is_reported_as_lagging() {
     let mut cluster = Cluster::start().await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
     wait_for_tolerated_failures(&writer, 1).await;
@@ -88,7 +88,7 @@ async fn voter_that_makes_no_progress_counts_as_behind() {
         assert_ne!(status.tolerated_failures(), Some(1), "{status:?}");
         if status
             .group(writer.group("key"))
-            .is_some_and(|group| status.count_voters(group) == (2, 1))
+            .is_some_and(|group| status.count_current_and_lagging_voters(group) == (2, 1))
         {
             break;
         }

@@ -219,13 +219,13 @@ async fn assert_replicas_match(metadata: &Metadata, group: MetaGroupId) {
             .iter()
             .map(|(_, index, digest)| (*index, *digest))
             .collect();
-        let are_at_same_index = digests
+        let have_same_applied_index = digests
             .iter()
             .map(|(_, index, _)| index)
             .collect::<BTreeSet<_>>()
             .len()
             == 1;
-        if digests.len() >= 3 && are_at_same_index {
+        if digests.len() >= 3 && have_same_applied_index {
             return assert_eq!(distinct_states.len(), 1, "{group}: the replicas differ");
         }
         assert!(start_time.elapsed() < TIMEOUT, "{group}: {digests:?}");
@@ -245,9 +245,9 @@ async fn split_resumes_after_replica_restarts() {
         // Restart each replica in turn, at an arbitrary point in the split.
         poll_count += 1;
         if poll_count <= 6 {
-            let id = poll_count % 3 + 1;
-            cluster.stop(id).await;
-            cluster.start_replica(id).await.unwrap();
+            let replica_id = poll_count % 3 + 1;
+            cluster.stop(replica_id).await;
+            cluster.start_replica(replica_id).await.unwrap();
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }

@@ -6,7 +6,7 @@
 //! group has committed the move. Second, a row written under an older map records each shard's
 //! actual disk as a placement override.
 
-use super::{CollectError, Worker};
+use super::{GcError, GcWorker};
 use crate::store::StoredCopy;
 use std::collections::BTreeMap;
 use tenfour_metadata_client::api::index::{STRIPE_STATES_MAX, StripeState};
@@ -38,14 +38,14 @@ pub(super) struct Classification {
     pub(super) applied_indexes: BTreeMap<MetaGroupId, u64>,
 }
 
-impl Worker {
+impl GcWorker {
     /// Classifies a disk's copies, which must be sorted by stripe.
     pub(super) async fn classify(
         &self,
         disk_id: DiskId,
         copies: &[StoredCopy],
         map_source: MapSource,
-    ) -> Result<Classification, CollectError> {
+    ) -> Result<Classification, GcError> {
         let mut classification = Classification::default();
         let mut stripe_ids: Vec<StripeId> = copies.iter().map(|copy| copy.key.stripe).collect();
         stripe_ids.dedup();
@@ -70,10 +70,10 @@ impl Worker {
                     )
                     .await?;
                 let IndexResponse::StripeStates(states) = response.response else {
-                    return Err(CollectError::UnexpectedResponse);
+                    return Err(GcError::UnexpectedResponse);
                 };
                 if states.len() != batch.len() {
-                    return Err(CollectError::UnexpectedResponse);
+                    return Err(GcError::UnexpectedResponse);
                 }
                 stripe_states.extend(batch.iter().copied().zip(states));
                 let min_applied_index = classification

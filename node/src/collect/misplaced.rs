@@ -3,9 +3,9 @@
 //! query lists the stripes in the disk's placement groups, which covers thousands of copies. Only
 //! the remaining copies need a lookup per stripe.
 //!
-//! Invariant: a copy is filtered out only if [`Worker::classify`] would also keep it.
+//! Invariant: a copy is filtered out only if [`GcWorker::classify`] would also keep it.
 
-use super::{CollectError, Worker};
+use super::{GcError, GcWorker};
 use crate::store::StoredCopy;
 use crate::stripe_table::predecessor;
 use std::collections::{BTreeSet, HashMap};
@@ -36,29 +36,31 @@ impl DiskSlots {
         )
     }
 
-    fn groups(&self) -> Vec<PlacementGroupId> {
+    fn distinct_placement_groups(&self) -> Vec<PlacementGroupId> {
         let mut group_ids: Vec<PlacementGroupId> = self.0.iter().map(|(group, _)| *group).collect();
         group_ids.dedup();
         group_ids
     }
 }
 
-impl Worker {
+impl GcWorker {
     /// Returns the copies that are not on their home disk or have no stripe row. `copies` must be
     /// sorted by stripe.
-    pub(super) async fn find_misplaced(
+    pub(super) async fn find_copies_needing_lookup(
         &self,
         slots: &DiskSlots,
         copies: Vec<StoredCopy>,
-    ) -> Result<Vec<StoredCopy>, CollectError> {
+    ) -> Result<Vec<StoredCopy>, GcError> {
         // Return all copies if the cluster's feature level is too low for the `StripeIds` query. Do
         // the same when a test plants the bug `VerifiedCopyNotPinned`: it is in `is_needed`, and
         // this filter would hide it.
         if self.metadata.level() == Level::FIRST || is_planted(Bug::VerifiedCopyNotPinned) {
             return Ok(copies);
         }
-        let (placement_group_ids, mut placement_group_by_stripe) =
-            (slots.groups(), HashMap::<StripeId, PlacementGroupId>::new());
+        let (placement_group_ids, mut placement_group_by_stripe) = (
+            slots.distinct_placement_groups(),
+            HashMap::<StripeId, PlacementGroupId>::new(),
+        );
         for batch in copies
             .chunk_by(|previous, next| previous.key.stripe.meta_group == next.key.stripe.meta_group)
         {
@@ -83,7 +85,7 @@ impl Worker {
                         placement_group_by_stripe
                             .extend(page.into_iter().flat_map(|page| page.items));
                     }
-                    _ => return Err(CollectError::UnexpectedResponse),
+                    _ => return Err(GcError::UnexpectedResponse),
                 }
             }
         }

@@ -40,7 +40,7 @@ use crate::background::BackgroundTask;
 use crate::config::NodeConfig;
 use crate::rate_limiter::RateLimiter;
 use crate::store::DiskStore;
-use progress::{Counters, RoundStats};
+use progress::{GcCounters, RoundStats};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,7 +57,7 @@ use tokio::time::sleep;
 
 /// A node's garbage collector. Dropping it stops the task.
 pub struct GarbageCollector {
-    counters: Arc<Counters>,
+    counters: Arc<GcCounters>,
     open_disks: watch::Receiver<OpenDisks>,
     _task: BackgroundTask,
 }
@@ -68,13 +68,13 @@ impl GarbageCollector {
         open_disks: watch::Receiver<OpenDisks>,
         metadata: Metadata,
     ) -> Self {
-        let counters = Arc::<Counters>::default();
+        let counters = Arc::<GcCounters>::default();
         let limiter = RateLimiter::new(config.gc.copies_per_second);
         let (round_pause, worker_counters) = (config.gc.pause, Arc::clone(&counters));
-        let worker = Arc::new(Worker {
+        let worker = Arc::new(GcWorker {
             metadata,
             limiter,
-            pause: round_pause,
+            pause_between_rounds: round_pause,
             counters: worker_counters,
         });
         let _task = BackgroundTask::spawn(worker.run(open_disks.clone()));
@@ -99,16 +99,16 @@ impl GarbageCollector {
 }
 
 /// The collector's state, shared by all rounds.
-struct Worker {
+struct GcWorker {
     metadata: Metadata,
     limiter: RateLimiter,
-    pause: Duration,
-    counters: Arc<Counters>,
+    pause_between_rounds: Duration,
+    counters: Arc<GcCounters>,
 }
 
 /// Why a round failed.
 #[derive(Debug, thiserror::Error)]
-enum CollectError {
+enum GcError {
     #[error("metadata request failed: {0}")]
     Metadata(#[from] MetadataError),
     #[error("unexpected response type from the metadata service")]
@@ -129,7 +129,7 @@ type DisksToSweep = BTreeMap<DiskId, Arc<DiskStore<Buffer>>>;
 /// Sweeps that are waiting for an unresponsive disk. They are left running: cancelling one would
 /// release the disk's tombstoning lock, and the node could then tell repair that a copy exists
 /// while its tombstone is still being written.
-type StalledSweeps = BTreeMap<DiskId, BackgroundTask<Result<RoundStats, CollectError>>>;
+type StalledSweeps = BTreeMap<DiskId, BackgroundTask<Result<RoundStats, GcError>>>;
 
 /// The state that determines a round's result. While it is unchanged, another round would find no
 /// new garbage.
@@ -141,7 +141,7 @@ struct RoundInputs {
     shard_counts: BTreeMap<DiskId, u64>,
 }
 
-impl Worker {
+impl GcWorker {
     async fn run(self: Arc<Self>, open_disks: watch::Receiver<OpenDisks>) {
         let (mut last_inputs, mut stalled_sweeps) = (None, StalledSweeps::new());
         loop {
@@ -153,7 +153,7 @@ impl Worker {
                 .map(|(disk_id, store)| (*disk_id, Arc::clone(store)))
                 .collect();
             match self
-                .run_round_if_due(&disks, last_inputs.as_ref(), &mut stalled_sweeps)
+                .run_round_if_inputs_changed(&disks, last_inputs.as_ref(), &mut stalled_sweeps)
                 .await
             {
                 Ok(round_inputs) => last_inputs = Some(round_inputs),
@@ -162,18 +162,18 @@ impl Worker {
                     last_inputs = None;
                 }
             }
-            sleep(self.pause.scaled()).await;
+            sleep(self.pause_between_rounds.scaled()).await;
         }
     }
 
     /// Sweeps all disks, unless nothing has changed since the last round. Returns the `RoundInputs`
     /// fetched before the sweep.
-    async fn run_round_if_due(
+    async fn run_round_if_inputs_changed(
         self: &Arc<Self>,
         disks: &DisksToSweep,
         last_inputs: Option<&RoundInputs>,
         stalled_sweeps: &mut StalledSweeps,
-    ) -> Result<RoundInputs, CollectError> {
+    ) -> Result<RoundInputs, GcError> {
         let mut round_inputs = self.fetch_round_inputs(disks).await?;
         if last_inputs == Some(&round_inputs) {
             self.counters.record_skipped_round();
@@ -218,7 +218,7 @@ impl Worker {
         self: Arc<Self>,
         store: Arc<DiskStore<Buffer>>,
         stall_signal: Arc<Notify>,
-    ) -> Result<RoundStats, CollectError> {
+    ) -> Result<RoundStats, GcError> {
         DiskSweep {
             worker: &self,
             store: &store,
@@ -228,7 +228,7 @@ impl Worker {
         .await
     }
 
-    async fn fetch_round_inputs(&self, disks: &DisksToSweep) -> Result<RoundInputs, CollectError> {
+    async fn fetch_round_inputs(&self, disks: &DisksToSweep) -> Result<RoundInputs, GcError> {
         let mut applied_indexes = BTreeMap::new();
         for group in self.metadata.index_groups() {
             let response = self
@@ -241,7 +241,7 @@ impl Worker {
                 )
                 .await?;
             if !matches!(response.response, IndexResponse::StripeStates(_)) {
-                return Err(CollectError::UnexpectedResponse);
+                return Err(GcError::UnexpectedResponse);
             }
             applied_indexes.insert(group, response.applied);
         }

@@ -20,7 +20,7 @@ impl RoundStats {
 }
 
 #[derive(Default)]
-pub(super) struct Counters {
+pub(super) struct GcCounters {
     rounds: AtomicU64,
     copies_tombstoned: AtomicU64,
     bytes_tombstoned: AtomicU64,
@@ -29,7 +29,7 @@ pub(super) struct Counters {
     disks_suspended: AtomicU32,
 }
 
-impl Counters {
+impl GcCounters {
     pub(super) fn record_tombstones(&self, copy_count: usize, bytes: u64) {
         self.copies_tombstoned
             .fetch_add(copy_count as u64, Ordering::Relaxed);

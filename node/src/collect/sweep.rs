@@ -6,9 +6,9 @@
 use super::classify::MapSource;
 use super::misplaced::DiskSlots;
 use super::progress::RoundStats;
-use super::{CollectError, Worker};
+use super::{GcError, GcWorker};
 use crate::peer::RESPONSE_TIMEOUT;
-use crate::store::{DiskStore, MetadataIncarnation, Page, ShardKey, StoredCopy};
+use crate::store::{CopyPage, DiskStore, MetadataIncarnation, ShardKey, StoredCopy};
 use std::pin::pin;
 use std::sync::Arc;
 use tenfour_rdma::Buffer;
@@ -17,13 +17,13 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 
 /// Number of copies read from the shard index per page. Larger pages need fewer metadata queries in
-/// `find_misplaced`.
-const PAGE_COPIES: usize = 4096;
+/// `find_copies_needing_lookup`.
+const COPIES_PER_PAGE: usize = 4096;
 /// Copies per tombstone batch.
 const TOMBSTONE_BATCH_SIZE: usize = 512;
 
 pub(super) struct DiskSweep<'a> {
-    pub(super) worker: &'a Worker,
+    pub(super) worker: &'a GcWorker,
     pub(super) store: &'a Arc<DiskStore<Buffer>>,
     /// Notified when a disk operation exceeds `RESPONSE_TIMEOUT`, so that the round can move on to
     /// the next disk.
@@ -31,7 +31,7 @@ pub(super) struct DiskSweep<'a> {
 }
 
 impl DiskSweep<'_> {
-    pub(super) async fn run(&self) -> Result<RoundStats, CollectError> {
+    pub(super) async fn run(&self) -> Result<RoundStats, GcError> {
         let mut round_stats = RoundStats::default();
         let Some(mut incarnation) = self.trusted_incarnation().await? else {
             round_stats.disks_suspended += 1;
@@ -43,7 +43,10 @@ impl DiskSweep<'_> {
         loop {
             let page = self.read_page(cursor).await?;
             self.worker.limiter.acquire(page.copies.len()).await;
-            let misplaced_copies = self.worker.find_misplaced(&slots, page.copies).await?;
+            let misplaced_copies = self
+                .worker
+                .find_copies_needing_lookup(&slots, page.copies)
+                .await?;
             let classification = self
                 .worker
                 .classify(self.store.id(), &misplaced_copies, MapSource::Cached)
@@ -77,7 +80,7 @@ impl DiskSweep<'_> {
 
     /// Waits for a disk operation, and notifies `stall_signal` if it exceeds the timeout. Keeps
     /// waiting after that, since the operation may still take effect.
-    pub(super) async fn await_disk<T>(&self, operation: impl Future<Output = T>) -> T {
+    pub(super) async fn await_reporting_stall<T>(&self, operation: impl Future<Output = T>) -> T {
         let mut operation = pin!(operation);
         match timeout(RESPONSE_TIMEOUT.scaled(), operation.as_mut()).await {
             Ok(response) => response,
@@ -94,8 +97,10 @@ impl DiskSweep<'_> {
         &self,
         candidates: &[StoredCopy],
         incarnation: &mut MetadataIncarnation,
-    ) -> Result<(), CollectError> {
-        let tombstone_guard = self.await_disk(self.store.lock_for_tombstoning()).await;
+    ) -> Result<(), GcError> {
+        let tombstone_guard = self
+            .await_reporting_stall(self.store.lock_for_tombstoning())
+            .await;
         let classification = self
             .worker
             .classify(self.store.id(), candidates, MapSource::Latest)
@@ -105,7 +110,8 @@ impl DiskSweep<'_> {
         self.check_metadata_state(&classification.applied_indexes, incarnation)
             .await?;
         let keys: Vec<ShardKey> = classification.garbage.iter().map(|copy| copy.key).collect();
-        self.await_disk(self.store.delete_async(keys)).await?;
+        self.await_reporting_stall(self.store.delete_async(keys))
+            .await?;
         drop(tombstone_guard);
         let tombstoned_bytes = classification
             .garbage
@@ -118,11 +124,11 @@ impl DiskSweep<'_> {
         Ok(())
     }
 
-    async fn read_page(&self, cursor: Option<ShardKey>) -> Result<Page, CollectError> {
+    async fn read_page(&self, cursor: Option<ShardKey>) -> Result<CopyPage, GcError> {
         Ok(self
-            .await_disk(
+            .await_reporting_stall(
                 self.store
-                    .run_blocking(move |store| store.copies(cursor, PAGE_COPIES)),
+                    .run_blocking(move |store| store.copies(cursor, COPIES_PER_PAGE)),
             )
             .await??)
     }

@@ -14,7 +14,7 @@
 //! indexes catch up.
 
 use super::sweep::DiskSweep;
-use super::{CollectError, Worker};
+use super::{GcError, GcWorker};
 use crate::OpenDisks;
 use crate::store::{DiskStore, MetadataIncarnation};
 use std::collections::BTreeMap;
@@ -71,12 +71,12 @@ pub(crate) async fn find_disk_unknown_to_metadata(
     }
     for store in unknown_disks {
         let incarnation = store.run_blocking(DiskStore::metadata_incarnation).await;
-        let matches_mark = |disk_mark: u128| {
+        let is_current_mark_or_complement = |disk_mark: u128| {
             state_mark.is_some_and(|current_mark| {
                 disk_mark == current_mark.mark || disk_mark == !current_mark.mark
             })
         };
-        if matches!(incarnation, Ok(Ok(Some(incarnation))) if !matches_mark(incarnation.state_mark))
+        if matches!(incarnation, Ok(Ok(Some(incarnation))) if !is_current_mark_or_complement(incarnation.state_mark))
         {
             return Ok(Some(store.id()));
         }
@@ -84,14 +84,14 @@ pub(crate) async fn find_disk_unknown_to_metadata(
     Ok(None)
 }
 
-impl Worker {
+impl GcWorker {
     /// Returns the mark of the current metadata state. Assigns a random mark if the state has none
     /// yet.
-    pub(super) async fn get_or_assign_state_mark(&self) -> Result<StateMark, CollectError> {
+    pub(super) async fn get_or_assign_state_mark(&self) -> Result<StateMark, GcError> {
         match self.metadata.cluster_query(ClusterQuery::StateMark).await? {
             ClusterResponse::StateMark(Some(state_mark)) => return Ok(state_mark),
             ClusterResponse::StateMark(None) => {}
-            _ => return Err(CollectError::UnexpectedResponse),
+            _ => return Err(GcError::UnexpectedResponse),
         }
         let state_mark = StateMark {
             mark: rand::random(),
@@ -106,7 +106,7 @@ impl Worker {
             .await?
         {
             Ok(ClusterSuccess::StateMark(state_mark)) => Ok(state_mark),
-            _ => Err(CollectError::UnexpectedResponse),
+            _ => Err(GcError::UnexpectedResponse),
         }
     }
 }
@@ -114,12 +114,10 @@ impl Worker {
 impl DiskSweep<'_> {
     /// Returns the metadata incarnation stored on the disk, or `None` if the disk does not trust
     /// the current metadata state. A disk that has no stored incarnation adopts the current one.
-    pub(super) async fn trusted_incarnation(
-        &self,
-    ) -> Result<Option<MetadataIncarnation>, CollectError> {
+    pub(super) async fn trusted_incarnation(&self) -> Result<Option<MetadataIncarnation>, GcError> {
         let state_mark = self.worker.get_or_assign_state_mark().await?;
         match self
-            .await_disk(self.store.run_blocking(DiskStore::metadata_incarnation))
+            .await_reporting_stall(self.store.run_blocking(DiskStore::metadata_incarnation))
             .await?
         {
             Ok(Some(incarnation)) if incarnation.state_mark == state_mark.mark => {
@@ -169,9 +167,9 @@ impl DiskSweep<'_> {
         &self,
         applied_indexes: &BTreeMap<MetaGroupId, u64>,
         incarnation: &mut MetadataIncarnation,
-    ) -> Result<(), CollectError> {
+    ) -> Result<(), GcError> {
         if self.worker.get_or_assign_state_mark().await?.mark != incarnation.state_mark {
-            return Err(CollectError::MetadataChanged);
+            return Err(GcError::MetadataChanged);
         }
         let has_regressed = applied_indexes.iter().any(|(meta_group, current_index)| {
             incarnation
@@ -185,7 +183,7 @@ impl DiskSweep<'_> {
                 applied_indexes: BTreeMap::new(),
             })
             .await?;
-            return Err(CollectError::MetadataChanged);
+            return Err(GcError::MetadataChanged);
         }
         incarnation.applied_indexes.extend(applied_indexes);
         Ok(())
@@ -194,9 +192,9 @@ impl DiskSweep<'_> {
     pub(super) async fn save_incarnation(
         &self,
         incarnation: MetadataIncarnation,
-    ) -> Result<(), CollectError> {
+    ) -> Result<(), GcError> {
         Ok(self
-            .await_disk(
+            .await_reporting_stall(
                 self.store
                     .run_blocking(move |store| store.save_incarnation(&incarnation)),
             )

@@ -82,8 +82,8 @@ struct State {
 
 #[derive(Clone, Default)]
 struct FileContents {
-    durable: Vec<u8>,
-    written: Vec<u8>,
+    durable_bytes: Vec<u8>,
+    visible_bytes: Vec<u8>,
     /// Offsets of blocks that were written and not flushed.
     dirty_offsets: std::collections::BTreeSet<usize>,
 }
@@ -129,7 +129,7 @@ impl FaultyDisk {
                     file.persist_block(offset);
                 }
             }
-            file.written.clone_from(&file.durable);
+            file.visible_bytes.clone_from(&file.durable_bytes);
         }
         let inodes_by_name = state.durable_inodes_by_name.clone();
         let (next_inode, durable_inodes_by_name) = (state.next_inode, inodes_by_name.clone());
@@ -175,8 +175,8 @@ impl FaultyDisk {
         let mut state = self.state.lock();
         let inode = state.inodes_by_name.get(name).copied();
         if let Some(file) = inode.and_then(|inode| state.files.get_mut(&inode)) {
-            change(&mut file.written);
-            file.durable.clone_from(&file.written);
+            change(&mut file.visible_bytes);
+            file.durable_bytes.clone_from(&file.visible_bytes);
             file.dirty_offsets.clear();
         }
     }
@@ -189,13 +189,13 @@ impl FaultyDisk {
 impl FileContents {
     /// Makes one written block durable.
     fn persist_block(&mut self, offset: usize) {
-        let end = (offset + BLOCK_BYTES).min(self.written.len());
-        if self.durable.len() < end {
-            self.durable.resize(end, 0);
+        let end = (offset + BLOCK_BYTES).min(self.visible_bytes.len());
+        if self.durable_bytes.len() < end {
+            self.durable_bytes.resize(end, 0);
         }
         if let (Some(durable_block), Some(written_block)) = (
-            self.durable.get_mut(offset..end),
-            self.written.get(offset..end),
+            self.durable_bytes.get_mut(offset..end),
+            self.visible_bytes.get(offset..end),
         ) {
             durable_block.copy_from_slice(written_block);
         }
@@ -203,10 +203,10 @@ impl FileContents {
 
     fn write(&mut self, offset: usize, bytes: &[u8]) {
         let end = offset + bytes.len();
-        if self.written.len() < end {
-            self.written.resize(end, 0);
+        if self.visible_bytes.len() < end {
+            self.visible_bytes.resize(end, 0);
         }
-        if let Some(range) = self.written.get_mut(offset..end) {
+        if let Some(range) = self.visible_bytes.get_mut(offset..end) {
             range.copy_from_slice(bytes);
         }
         self.dirty_offsets
@@ -232,10 +232,10 @@ impl State {
 
 /// Advances a one-shot fault's countdown by one operation, and returns whether the fault fires now.
 /// It fires when the countdown is already 0, which also resets it to `None`.
-fn count_down_to_fault(counter: &mut Option<u32>) -> bool {
-    match counter {
+fn count_down_to_fault(countdown: &mut Option<u32>) -> bool {
+    match countdown {
         Some(0) => {
-            *counter = None;
+            *countdown = None;
             true
         }
         Some(remaining) => {
@@ -276,8 +276,8 @@ impl Disk for FaultyDisk {
         let (mut state, length) = (self.state.lock(), bytes as usize);
         let file = state.files.get_mut(&file.0).ok_or_else(eio)?;
         // Truncate the durable copy too: a file system may persist the new length without a flush.
-        file.written.truncate(length);
-        file.durable.truncate(length);
+        file.visible_bytes.truncate(length);
+        file.durable_bytes.truncate(length);
         file.dirty_offsets.retain(|offset| *offset < length);
         Ok(())
     }
@@ -286,7 +286,7 @@ impl Disk for FaultyDisk {
         state
             .files
             .get(&file.0)
-            .map(|file| file.written.len() as u64)
+            .map(|file| file.visible_bytes.len() as u64)
             .ok_or_else(eio)
     }
     fn lock(&self, _file: &FaultyFile) -> io::Result<()> {
@@ -326,7 +326,7 @@ impl Disk for FaultyDisk {
             .inodes_by_name
             .values()
             .filter_map(|inode| state.files.get(inode))
-            .map(|file| file.written.len() as u64)
+            .map(|file| file.visible_bytes.len() as u64)
             .sum();
         Ok(state
             .faults
@@ -373,7 +373,7 @@ impl Engine for FaultyDisk {
         }
         let is_torn = count_down_to_fault(&mut state.faults.writes_before_torn_write);
         let contents = state.files.get_mut(&file.0).ok_or_else(eio)?;
-        if (offset as usize + total_bytes).saturating_sub(contents.written.len()) as u64
+        if (offset as usize + total_bytes).saturating_sub(contents.visible_bytes.len()) as u64
             > free_bytes
         {
             return Err(io::Error::from_raw_os_error(libc::ENOSPC));
@@ -391,7 +391,7 @@ impl Engine for FaultyDisk {
             return Err(io::Error::from_raw_os_error(libc::ENOSPC));
         }
         let mut state = self.state.lock();
-        let written = &mut state.files.get_mut(&file.0).ok_or_else(eio)?.written;
+        let written = &mut state.files.get_mut(&file.0).ok_or_else(eio)?.visible_bytes;
         written.resize(written.len().max(end as usize), 0);
         Ok(())
     }
@@ -426,7 +426,7 @@ impl Engine for FaultyDisk {
                 is_unreadable = true;
             }
             let stored_bytes =
-                file.and_then(|file| file.written.get(start..start + read.buffer.len()));
+                file.and_then(|file| file.visible_bytes.get(start..start + read.buffer.len()));
             read.result = match stored_bytes {
                 _ if state.faults.fail_reads || is_unreadable => Err(eio()),
                 Some(bytes) => {

@@ -197,10 +197,12 @@ impl Engine for RealEngine {
 
 /// Writes all parts, continuing after short writes.
 fn write_all_at(file: &File, mut offset: u64, mut parts: &[&[u8]]) -> io::Result<()> {
-    let mut skip_bytes = 0;
+    let mut first_part_written_bytes = 0;
     while let Some(first_part) = parts.first() {
         let mut slices = vec![IoSlice::new(
-            first_part.get(skip_bytes..).unwrap_or_default(),
+            first_part
+                .get(first_part_written_bytes..)
+                .unwrap_or_default(),
         )];
         slices.extend(
             parts
@@ -216,11 +218,11 @@ fn write_all_at(file: &File, mut offset: u64, mut parts: &[&[u8]]) -> io::Result
             Err(error) => return Err(error.into()),
         };
         offset += written_bytes as u64;
-        written_bytes += skip_bytes;
-        skip_bytes = 0;
+        written_bytes += first_part_written_bytes;
+        first_part_written_bytes = 0;
         while let Some(first_part) = parts.first() {
             if written_bytes < first_part.len() {
-                skip_bytes = written_bytes;
+                first_part_written_bytes = written_bytes;
                 break;
             }
             written_bytes -= first_part.len();

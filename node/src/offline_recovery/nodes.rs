@@ -6,7 +6,7 @@
 
 use super::{RecoveryDisks, RecoverySource, RecoverySourceError};
 use crate::peer::{FetchError, Peer, PeerError, RESPONSE_TIMEOUT};
-use crate::store::{Page, ShardKey, StoredCopy};
+use crate::store::{CopyPage, ShardKey, StoredCopy};
 use futures::future::join_all;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -131,7 +131,7 @@ pub(super) fn open_domain_for(
 
 /// Why a node's disks cannot be listed.
 #[derive(Debug, thiserror::Error)]
-enum NodeError {
+enum ListDisksError {
     #[error("none of the node's endpoints is usable from this host")]
     NoUsableEndpoint,
     #[error(
@@ -149,8 +149,11 @@ async fn list_disks(
     domain: &Domain,
     cluster: ClusterId,
     address: &NodeAddress,
-) -> Result<(Vec<RemoteDisk>, Vec<String>), NodeError> {
-    let (hello, mut last_error) = (Hello::to_any_node(cluster), NodeError::NoUsableEndpoint);
+) -> Result<(Vec<RemoteDisk>, Vec<String>), ListDisksError> {
+    let (hello, mut last_error) = (
+        Hello::to_any_node(cluster),
+        ListDisksError::NoUsableEndpoint,
+    );
     for endpoint in address
         .endpoints
         .iter()
@@ -159,7 +162,7 @@ async fn list_disks(
         let peer = match Peer::connect(domain, endpoint, &hello).await {
             Ok(peer) => peer,
             Err(error) => {
-                last_error = NodeError::Connect {
+                last_error = ListDisksError::Connect {
                     endpoint: endpoint.to_string(),
                     error,
                 };
@@ -173,7 +176,7 @@ async fn list_disks(
             hello,
             domain: domain.clone(),
             peer: Mutex::new(Some(Arc::new(peer))),
-            is_abandoned: AtomicBool::new(false),
+            is_unreachable: AtomicBool::new(false),
             runtime: Handle::current(),
         });
         let status_request = node.with_retries(async |peer| {
@@ -224,22 +227,25 @@ struct RemoteNode {
     hello: Hello,
     domain: Domain,
     peer: Mutex<Option<Arc<Peer>>>,
-    is_abandoned: AtomicBool,
+    is_unreachable: AtomicBool,
     runtime: Handle,
 }
 
 impl RemoteNode {
     async fn get_or_reconnect_peer(&self) -> Result<Arc<Peer>, FetchError> {
-        let mut peer = self.peer.lock().await;
-        if let Some(peer) = peer.as_ref().filter(|peer| peer.is_alive()) {
-            return Ok(Arc::clone(peer));
+        let mut cached_peer = self.peer.lock().await;
+        if let Some(cached_peer) = cached_peer
+            .as_ref()
+            .filter(|cached_peer| cached_peer.is_alive())
+        {
+            return Ok(Arc::clone(cached_peer));
         }
         let result = Peer::connect(&self.domain, &self.endpoint, &self.hello).await;
         let new_peer = result
             .ok()
             .filter(|candidate| candidate.node() == self.id)
             .map(Arc::new);
-        peer.clone_from(&new_peer);
+        cached_peer.clone_from(&new_peer);
         new_peer.ok_or(FetchError::ConnectionLost)
     }
 
@@ -262,10 +268,10 @@ impl RemoteNode {
             );
             if !is_transient
                 || attempt_count == ATTEMPTS_MAX
-                || self.is_abandoned.load(Ordering::Relaxed)
+                || self.is_unreachable.load(Ordering::Relaxed)
             {
                 if matches!(response, Err(FetchError::ConnectionLost))
-                    && !self.is_abandoned.swap(true, Ordering::Relaxed)
+                    && !self.is_unreachable.swap(true, Ordering::Relaxed)
                 {
                     tracing::error!(
                         node = self.name,
@@ -286,7 +292,11 @@ struct RemoteDisk {
 }
 
 impl RemoteDisk {
-    async fn fetch_page(&self, cursor: Option<ShardKey>, limit: usize) -> Result<Page, FetchError> {
+    async fn fetch_page(
+        &self,
+        cursor: Option<ShardKey>,
+        limit: usize,
+    ) -> Result<CopyPage, FetchError> {
         let (disk, after) = (self.id, cursor.as_ref().map(CopyKey::from));
         let limit = limit.min(usize::from(COPIES_PER_PAGE_MAX)) as u16;
         let response = self.node.with_retries(async |peer| {
@@ -310,7 +320,7 @@ impl RemoteDisk {
             record_bytes: record_bytes(payload_bytes as usize) as u64,
             sequence: 0,
         };
-        Ok(Page {
+        Ok(CopyPage {
             copies: listing.entries.into_iter().map(to_stored_copy).collect(),
             next: listing.next.map(ShardKey::from),
         })
@@ -375,10 +385,14 @@ impl RecoverySource for RemoteDisk {
     fn id(&self) -> (NodeId, DiskId) {
         (self.node.id, self.id)
     }
-    fn copies(&self, cursor: Option<ShardKey>, limit: usize) -> Result<Page, RecoverySourceError> {
+    fn copies(
+        &self,
+        cursor: Option<ShardKey>,
+        limit: usize,
+    ) -> Result<CopyPage, RecoverySourceError> {
         match self.node.runtime.block_on(self.fetch_page(cursor, limit)) {
             // Already logged by `with_retries`.
-            Err(FetchError::ConnectionLost) => Ok(Page::default()),
+            Err(FetchError::ConnectionLost) => Ok(CopyPage::default()),
             page => page.map_err(RecoverySourceError::Remote),
         }
     }

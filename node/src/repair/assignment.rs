@@ -10,7 +10,7 @@ use tenfour_types::{DiskId, PlacementGroupId, ShardIndex, StripeRow};
 
 /// A shard that belongs on one of this node's disks, and may be missing there.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct NeededShard {
+pub(super) struct ShardToRepair {
     pub(super) index: ShardIndex,
     /// The disk that the cluster map assigns to the shard's slot in its placement group.
     pub(super) home_disk: DiskId,
@@ -82,7 +82,7 @@ impl<'a> RepairAssignment<'a> {
                         .any(is_source_lost)
                 })
         };
-        let is_covered = |slot: &(PlacementGroupId, ShardIndex)| {
+        let is_already_known = |slot: &(PlacementGroupId, ShardIndex)| {
             self.moving_slots.contains_key(slot)
                 || self
                     .postponed_shards
@@ -92,7 +92,7 @@ impl<'a> RepairAssignment<'a> {
         new_assignment
             .moving_slots
             .keys()
-            .any(|slot| !is_covered(slot) && has_lost_source(slot))
+            .any(|slot| !is_already_known(slot) && has_lost_source(slot))
     }
 
     /// Returns the selectors for a stripe table scan. They match every row for which
@@ -112,7 +112,7 @@ impl<'a> RepairAssignment<'a> {
                 group, index,
             )) {
                 true => StripeSelector::Group(group),
-                false => StripeSelector::OverrideFrom(group, index),
+                false => StripeSelector::OverridesOfSlot(group, index),
             };
         slots
             .filter(|(_, _, slot)| self.local_disks.contains(&slot.disk))
@@ -132,11 +132,11 @@ impl<'a> RepairAssignment<'a> {
     }
 
     /// Returns the shards of a stripe that this node must check or repair.
-    pub(super) fn needed_shards(&self, row: &StripeRow) -> Vec<NeededShard> {
+    pub(super) fn needed_shards(&self, row: &StripeRow) -> Vec<ShardToRepair> {
         let needed_shard = |index| {
             let home_disk = self
                 .map
-                .home(row, index)
+                .home_disk_of(row, index)
                 .filter(|disk_id| self.local_disks.contains(disk_id))?;
             let override_disk = row.override_for(index);
             let is_not_postponed = self
@@ -145,7 +145,7 @@ impl<'a> RepairAssignment<'a> {
             let is_moving = self.moving_slots.contains_key(&(row.group, index));
             let is_needed = ((override_disk.is_some() && is_not_postponed) || is_moving)
                 && !self.map.should_stay_misplaced(row, index);
-            is_needed.then_some(NeededShard {
+            is_needed.then_some(ShardToRepair {
                 index,
                 home_disk,
                 override_disk,
@@ -282,7 +282,7 @@ mod tests {
         );
         let shard_5 = ShardIndex::new(5).unwrap();
         let override_selector =
-            |group, index| StripeSelector::OverrideFrom(PlacementGroupId(group), index);
+            |group, index| StripeSelector::OverridesOfSlot(PlacementGroupId(group), index);
         assert_eq!(
             assignment.selectors(),
             [
@@ -313,7 +313,7 @@ mod tests {
             "a postponed slot must not be reported as complete"
         );
         let override_selector =
-            |group| StripeSelector::OverrideFrom(PlacementGroupId(group), shard_3);
+            |group| StripeSelector::OverridesOfSlot(PlacementGroupId(group), shard_3);
         assert_eq!(
             assignment.selectors(),
             [override_selector(0), override_selector(1)],

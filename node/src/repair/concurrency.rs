@@ -51,7 +51,7 @@ pub(super) struct ConcurrencyLimit {
     max_stripes: usize,
     current_limit: usize,
     max_bytes: usize,
-    is_fixed: bool,
+    is_adaptation_disabled: bool,
     /// The number of stripes repaired since the last adjustment, and how many of those repairs were
     /// slow.
     repair_and_slow_counts: (usize, usize),
@@ -61,7 +61,7 @@ pub(super) struct ConcurrencyLimit {
 }
 
 impl ConcurrencyLimit {
-    /// `is_fixed` disables adaptation. It is set when the operator has configured a repair
+    /// `is_adaptation_disabled` disables adaptation. It is set when the operator has configured a repair
     /// bandwidth.
     pub(super) fn new(disk_count: usize, is_fixed: bool) -> Self {
         Self {
@@ -69,7 +69,7 @@ impl ConcurrencyLimit {
             max_stripes: (MAX_STRIPES_PER_DISK * disk_count).max(MAX_STRIPES_FLOOR),
             current_limit: (INITIAL_STRIPES_PER_DISK * disk_count).max(INITIAL_STRIPES_FLOOR),
             max_bytes: MAX_BYTES_PER_DISK * disk_count.max(1),
-            is_fixed,
+            is_adaptation_disabled: is_fixed,
             repair_and_slow_counts: (0, 0),
             min_latencies: BTreeMap::new(),
             previous_min_latencies: BTreeMap::new(),
@@ -93,7 +93,7 @@ impl ConcurrencyLimit {
     /// Returns the concurrency limit for a stripe of this rank; lower ranks are more urgent.
     fn limit_for(&self, urgency_rank: usize) -> usize {
         match urgency_rank {
-            _ if self.is_fixed => self.max_stripes,
+            _ if self.is_adaptation_disabled => self.max_stripes,
             0..=URGENT_RANK_MAX => self.max_stripes,
             AT_RISK_RANK => (2 * self.current_limit).min(self.max_stripes),
             _ => self.current_limit,
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn one_slow_disk_does_not_throttle_and_fixed_rate_is_kept() {
+    fn limit_is_not_reduced_by_a_few_slow_repairs_or_with_fixed_bandwidth() {
         let mut concurrency = ConcurrencyLimit::new(1, false);
         for sample_index in 0..100 {
             let latency = Duration::from_millis(if sample_index % 3 == 0 { 5000 } else { 50 });

@@ -12,7 +12,7 @@
 
 use super::resources::RepairResources;
 use super::sources::{
-    FetchedShard, ShardSources, VerifyMode, input_bytes, matches_digest, reconstruct,
+    FetchedShard, ShardSources, VerifyMode, matches_digest, reconstruct, reconstruction_input_bytes,
 };
 use crate::OpenDisks;
 use crate::peer::FetchError;
@@ -27,7 +27,7 @@ use tenfour_placement::ClusterMap;
 use tenfour_rdma::Buffer;
 use tenfour_types::level::REMOTE_RECONSTRUCTION_LEVEL;
 
-use tenfour_types::shard_service::{ShardError, ShardTable};
+use tenfour_types::shard_service::{ShardChecksums, ShardError};
 use tenfour_types::{DiskId, Level, NodeId, Scaled, ShardIndex, StripeRow};
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -64,7 +64,7 @@ impl ReconstructionHelper {
             ShardError::Overloaded
         })?;
         let _reservation = pool
-            .try_reserve(input_bytes(&row))
+            .try_reserve(reconstruction_input_bytes(&row))
             .ok_or(ShardError::Overloaded)?;
         let time_limit = RECONSTRUCT_TIMEOUT.scaled();
         if !self.resources.limiter.can_finish_within(
@@ -121,7 +121,7 @@ fn reconstruct_and_verify(
         .get_mut(..shard_bytes)
         .ok_or(FetchError::Rejected(ShardError::Malformed))?;
     reconstruct(codec, row, inputs, &mut [(index.get(), &mut *payload)])?;
-    let table = ShardTable {
+    let table = ShardChecksums {
         payload_bytes: shard_bytes as u32,
         block_sums: block_sums(payload).to_vec(),
     };
@@ -151,7 +151,7 @@ struct HelperLoad {
 }
 
 /// Counts as one reconstruction in progress on the helper `node`, until dropped.
-pub(super) struct HelperGuard<'a> {
+pub(super) struct HelperLoadGuard<'a> {
     loads: &'a HelperLoads,
     pub(super) node: NodeId,
 }
@@ -167,7 +167,7 @@ impl HelperLoads {
         &self,
         nodes: &mut Vec<NodeId>,
         now: Instant,
-    ) -> Option<HelperGuard<'_>> {
+    ) -> Option<HelperLoadGuard<'_>> {
         let mut loads = self.0.lock();
         let preference_key = |node: &NodeId| {
             let Some(HelperLoad {
@@ -191,11 +191,11 @@ impl HelperLoads {
             .min_by_key(|(_, node)| preference_key(node))?;
         let node = nodes.remove(position);
         loads.entry(node).or_default().shards_in_progress += 1;
-        Some(HelperGuard { loads: self, node })
+        Some(HelperLoadGuard { loads: self, node })
     }
 }
 
-impl HelperGuard<'_> {
+impl HelperLoadGuard<'_> {
     /// Records a rejection, so that other helpers are briefly preferred.
     pub(super) fn mark_rejected(self, now: Instant) {
         self.loads
@@ -207,7 +207,7 @@ impl HelperGuard<'_> {
     }
 }
 
-impl Drop for HelperGuard<'_> {
+impl Drop for HelperLoadGuard<'_> {
     fn drop(&mut self) {
         if let Some(load) = self.loads.0.lock().get_mut(&self.node) {
             load.shards_in_progress -= 1;
@@ -229,7 +229,7 @@ pub(super) fn helper_candidates(
         return Vec::new();
     }
     let other_indices = row.shards().filter(|index| *index != lost_index);
-    let holders = other_indices.filter_map(|index| map.holders(row, index).next());
+    let holders = other_indices.filter_map(|index| map.shard_locations(row, index).next());
     let remote_holders = holders.filter(|holder| map.is_usable(*holder) && !is_local(holder));
     let mut nodes: Vec<NodeId> = remote_holders
         .filter_map(|holder| map.node_of(holder))

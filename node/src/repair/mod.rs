@@ -24,6 +24,7 @@
 //! - Repair sends two metadata commands: one marks slot moves as complete, and the other records
 //!   that shards are back on their home disks. Before applying either, the metadata service checks
 //!   it against the current state, and against the map epoch in which the slot last moved.
+//!
 //! Repair keeps no persistent state: after a restart it scans again, and skips the shards that it
 //! has already stored. It uses a bounded amount of memory, and only the disk and network capacity
 //! that clients leave idle ([`concurrency`]). Repair deletes nothing. It also does not search for
@@ -50,9 +51,9 @@ use crate::background::BackgroundTask;
 use crate::config::NodeConfig;
 use crate::stripe_table::RowFetchError;
 use postponed::PostponedShards;
-use progress::Counters;
+use progress::RepairCounters;
 use resources::RepairResources;
-use round::{DeferredSlots, Outcome, Round};
+use round::{DeferredSlots, RepairRound, RoundOutcome};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -73,7 +74,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A node's repair task. Dropping it stops the task.
 pub struct Repair {
-    counters: Arc<Counters>,
+    counters: Arc<RepairCounters>,
     helper: Arc<ReconstructionHelper>,
     _task: BackgroundTask,
 }
@@ -84,14 +85,14 @@ impl Repair {
         open_disks: watch::Receiver<OpenDisks>,
         metadata: Metadata,
     ) -> Self {
-        let counters = Arc::<Counters>::default();
+        let counters = Arc::<RepairCounters>::default();
         let resources = Arc::new(RepairResources::new(config, &counters));
         let helper = ReconstructionHelper {
             resources: Arc::clone(&resources),
             open_disks: open_disks.clone(),
             metadata: metadata.clone(),
         };
-        let worker = Worker {
+        let worker = RepairWorker {
             config: config.clone(),
             disks: OpenDisks::default(),
             metadata,
@@ -124,13 +125,13 @@ impl Repair {
 }
 
 /// The repair task's state, shared by all rounds.
-struct Worker {
+struct RepairWorker {
     config: NodeConfig,
     /// The disks that were open when the round started.
     disks: OpenDisks,
     metadata: Metadata,
     resources: Arc<RepairResources>,
-    counters: Arc<Counters>,
+    counters: Arc<RepairCounters>,
     deferred_slots: DeferredSlots,
     postponed_shards: PostponedShards,
 }
@@ -150,7 +151,7 @@ enum RoundError {
     JobPanicked,
 }
 
-impl Worker {
+impl RepairWorker {
     async fn run(mut self, open_disks: watch::Receiver<OpenDisks>) {
         let mut next_spread_at = Instant::now();
         loop {
@@ -161,14 +162,14 @@ impl Worker {
                 .filter(|store| store.is_in_service())
                 .count();
             let epoch = self.metadata.map().epoch;
-            let outcome = Round::new(&self).run().await;
+            let outcome = RepairRound::new(&self).run().await;
             self.counters.end_round();
             match outcome {
-                Ok(Outcome::Retry) => {
+                Ok(RoundOutcome::Retry) => {
                     sleep(RETRY_INTERVAL.scaled()).await;
                     continue;
                 }
-                Ok(Outcome::Done | Outcome::Incomplete) => {
+                Ok(RoundOutcome::Done | RoundOutcome::Incomplete) => {
                     self.counters
                         .checked_disk_count
                         .store(in_service_disk_count, Ordering::Relaxed);

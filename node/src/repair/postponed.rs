@@ -55,10 +55,10 @@ pub(super) struct RetryConditions {
 
 /// Backoff state that is kept between rounds.
 #[derive(Default)]
-pub(super) struct PostponedShards(Mutex<State>);
+pub(super) struct PostponedShards(Mutex<BackoffState>);
 
 #[derive(Default)]
-struct State {
+struct BackoffState {
     failed_shards: Arc<FailedShards>,
     conditions: RetryConditions,
     backoff: Duration,
@@ -94,7 +94,7 @@ impl PostponedShards {
     ) {
         let mut state = self.0.lock();
         if failed_shards.count == 0 {
-            *state = State::default();
+            *state = BackoffState::default();
             return;
         }
         let previous_backoff = if conditions.epoch == state.conditions.epoch {
@@ -103,7 +103,7 @@ impl PostponedShards {
             Duration::ZERO
         };
         let backoff = (2 * previous_backoff).clamp(BACKOFF_RANGE.0, BACKOFF_RANGE.1);
-        *state = State {
+        *state = BackoffState {
             failed_shards: Arc::new(failed_shards),
             conditions,
             backoff,

@@ -6,7 +6,7 @@ use std::time::Instant;
 use tenfour_metadata_client::api::cluster::RepairProgress;
 
 #[derive(Default)]
-pub(super) struct Counters {
+pub(super) struct RepairCounters {
     shards_remaining: AtomicU64,
     shards_rebuilt: AtomicU64,
     bytes_rebuilt: AtomicU64,
@@ -18,7 +18,7 @@ pub(super) struct Counters {
     round_start: Mutex<Option<(Instant, u64)>>,
 }
 
-impl Counters {
+impl RepairCounters {
     /// Starts a round that has `shard_count` shards to check or repair.
     pub(super) fn start_round(&self, shard_count: u64) {
         self.shards_remaining.store(shard_count, Ordering::Relaxed);

@@ -5,11 +5,11 @@
 //! durably written to it. An intact copy is never overwritten, and data that does not match the
 //! digest in the stripe's row is never stored.
 
-use super::assignment::NeededShard;
+use super::assignment::ShardToRepair;
 use super::concurrency::RepairMethod;
 use super::help::{HelperLoads, helper_candidates};
 use super::sources::{
-    FetchedShard, ShardSources, VerifyMode, input_bytes, matches_digest, reconstruct,
+    FetchedShard, ShardSources, VerifyMode, matches_digest, reconstruct, reconstruction_input_bytes,
 };
 use crate::peer::{FetchError, RESPONSE_TIMEOUT};
 use crate::rate_limiter::RateLimiter;
@@ -23,8 +23,8 @@ use tenfour_erasure::block_sums;
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::Buffer;
 use tenfour_types::limits::PARITY_SHARDS;
-use tenfour_types::record::{ShardHeader, header_bytes, record_bytes};
-use tenfour_types::shard_service::{ShardError, ShardTable};
+use tenfour_types::record::{ShardHeader, payload_offset_bytes, record_bytes};
+use tenfour_types::shard_service::{ShardChecksums, ShardError};
 use tenfour_types::{DiskId, Scaled, ShardIndex, StripeRow};
 
 /// Number of helper nodes to try before reconstructing a shard locally.
@@ -60,14 +60,14 @@ enum SourceDisks {
 /// A stripe, and its shards that need repair.
 pub(super) struct RepairJob {
     pub(super) row: StripeRow,
-    pub(super) needed_shards: Vec<NeededShard>,
+    pub(super) needed_shards: Vec<ShardToRepair>,
 }
 
 pub(super) struct RepairJobResult {
     pub(super) row: StripeRow,
     /// Shards that are now on their home disks.
-    pub(super) repaired_shards: Vec<NeededShard>,
-    pub(super) failed_shards: Vec<NeededShard>,
+    pub(super) repaired_shards: Vec<ShardToRepair>,
+    pub(super) failed_shards: Vec<ShardToRepair>,
     /// The repair's method and duration, as a sample for `ConcurrencyLimit`. `None` if the duration
     /// says nothing about the cluster's load.
     pub(super) latency: Option<(RepairMethod, Duration)>,
@@ -95,10 +95,10 @@ impl RepairJob {
             }
         }
         let (mut lost_shards, mut latency) = (Vec::new(), None);
-        let record_memory_bytes = record_bytes(row.shard_bytes()).next_multiple_of(4096);
+        let record_buffer_bytes = record_bytes(row.shard_bytes()).next_multiple_of(4096);
         if !missing_shards.is_empty() {
             // Shards are copied one at a time, so reserving memory for one shard record is enough.
-            let _reservation = context.sources.pool.reserve(record_memory_bytes).await;
+            let _reservation = context.sources.pool.reserve(record_buffer_bytes).await;
             for shard_to_repair in missing_shards {
                 let started_at = Instant::now();
                 match context
@@ -141,7 +141,7 @@ impl RepairJob {
             let _reservation = context
                 .sources
                 .pool
-                .reserve(input_bytes(&row) + lost_shards.len() * record_memory_bytes)
+                .reserve(reconstruction_input_bytes(&row) + lost_shards.len() * record_buffer_bytes)
                 .await;
             let started_at = Instant::now();
             match context
@@ -205,7 +205,7 @@ impl RepairContext {
     async fn check_local_copy(
         &self,
         row: &StripeRow,
-        shard_to_repair: NeededShard,
+        shard_to_repair: ShardToRepair,
     ) -> LocalCopyStatus {
         let Some(store) = self.sources.disks.get(&shard_to_repair.home_disk) else {
             return LocalCopyStatus::Unknown;
@@ -224,7 +224,7 @@ impl RepairContext {
             .await
         {
             Ok(()) => LocalCopyStatus::Intact,
-            Err(ShardError::NotFound | ShardError::Damaged | ShardError::Disk) => {
+            Err(ShardError::NotFound | ShardError::Damaged | ShardError::DiskIo) => {
                 LocalCopyStatus::Missing
             }
             Err(_) => LocalCopyStatus::Unknown,
@@ -237,16 +237,16 @@ impl RepairContext {
     async fn copy_from_holder(
         &self,
         row: &StripeRow,
-        shard_to_repair: NeededShard,
+        shard_to_repair: ShardToRepair,
         source_disks: SourceDisks,
     ) -> Option<VerifiedRecord<Buffer>> {
-        let (map, payload_offset) = (&self.sources.map, header_bytes(row.shard_bytes()));
+        let (map, payload_offset) = (&self.sources.map, payload_offset_bytes(row.shard_bytes()));
         let is_eligible = |holder: &DiskId| {
             *holder != shard_to_repair.home_disk
                 && map.is_lost(*holder) == (source_disks == SourceDisks::Poisoned)
         };
         for holder in map
-            .holders(row, shard_to_repair.index)
+            .shard_locations(row, shard_to_repair.index)
             .filter(is_eligible)
             .collect::<Vec<_>>()
         {
@@ -286,9 +286,10 @@ impl RepairContext {
     async fn reconstruct_on_helper(
         &self,
         row: &StripeRow,
-        shard_to_repair: NeededShard,
+        shard_to_repair: ShardToRepair,
     ) -> Option<VerifiedRecord<Buffer>> {
-        let (payload_offset, shard_bytes) = (header_bytes(row.shard_bytes()), row.shard_bytes());
+        let (payload_offset, shard_bytes) =
+            (payload_offset_bytes(row.shard_bytes()), row.shard_bytes());
         let ShardSources {
             map,
             disks: local_disks,
@@ -332,9 +333,9 @@ impl RepairContext {
     async fn reconstruct_and_store(
         &self,
         row: &StripeRow,
-        lost_shards: &mut Vec<NeededShard>,
-        repaired_shards: &mut Vec<NeededShard>,
-        failed_shards: &mut Vec<NeededShard>,
+        lost_shards: &mut Vec<ShardToRepair>,
+        repaired_shards: &mut Vec<ShardToRepair>,
+        failed_shards: &mut Vec<ShardToRepair>,
     ) -> Result<(), FetchError> {
         let (mut tried_input_sets, mut candidates_to_reread) = (BTreeSet::new(), None);
         let attempts_verifying_inputs = iter::once(None)
@@ -358,12 +359,12 @@ impl RepairContext {
                         .await?
                 }
             };
-            let sources: BTreeSet<ShardIndex> = candidates
+            let input_indexes: BTreeSet<ShardIndex> = candidates
                 .iter()
                 .take(row.shape().data_shards())
                 .copied()
                 .collect();
-            if verify_mode == VerifyMode::EachShard && !tried_input_sets.insert(sources) {
+            if verify_mode == VerifyMode::EachShard && !tried_input_sets.insert(input_indexes) {
                 continue;
             }
             let inputs = self
@@ -406,12 +407,12 @@ impl RepairContext {
     async fn reconstruct(
         &self,
         row: &StripeRow,
-        lost_shards: &[NeededShard],
+        lost_shards: &[ShardToRepair],
         inputs: Vec<FetchedShard>,
     ) -> Result<Vec<Option<VerifiedRecord<Buffer>>>, FetchError> {
-        let mut records = Vec::with_capacity(lost_shards.len());
+        let mut record_buffers = Vec::with_capacity(lost_shards.len());
         for _ in lost_shards {
-            records.push(
+            record_buffers.push(
                 self.sources
                     .pool
                     .lease(record_bytes(row.shard_bytes()))
@@ -424,9 +425,9 @@ impl RepairContext {
         );
         let (row, lost_shards) = (row.clone(), lost_shards.to_vec());
         let task = tokio::task::spawn_blocking(move || {
-            let range = header_bytes(row.shard_bytes())
-                ..header_bytes(row.shard_bytes()) + row.shard_bytes();
-            let outputs = lost_shards.iter().zip(&mut records);
+            let range = payload_offset_bytes(row.shard_bytes())
+                ..payload_offset_bytes(row.shard_bytes()) + row.shard_bytes();
+            let outputs = lost_shards.iter().zip(&mut record_buffers);
             let mut outputs: Vec<(usize, &mut [u8])> = outputs
                 .filter_map(|(shard, record)| {
                     Some((shard.index.get(), record.get_mut(range.clone())?))
@@ -435,7 +436,7 @@ impl RepairContext {
             reconstruct(&*codec, &row, &inputs, &mut outputs)?;
             let verified_records = lost_shards
                 .iter()
-                .zip(records)
+                .zip(record_buffers)
                 .map(|(shard, record)| verify_and_build_record(&map, &row, *shard, record));
             Ok(verified_records.collect())
         });
@@ -444,10 +445,10 @@ impl RepairContext {
 
     async fn store(
         &self,
-        shard_to_repair: NeededShard,
+        shard_to_repair: ShardToRepair,
         record: VerifiedRecord<Buffer>,
-        repaired_shards: &mut Vec<NeededShard>,
-        failed_shards: &mut Vec<NeededShard>,
+        repaired_shards: &mut Vec<ShardToRepair>,
+        failed_shards: &mut Vec<ShardToRepair>,
     ) {
         let payload_bytes = record.header().payload_bytes as usize;
         let Some(store) = self.sources.disks.get(&shard_to_repair.home_disk) else {
@@ -470,7 +471,7 @@ impl RepairContext {
                     %error,
                     "failed to store a repaired shard"
                 );
-                if matches!(error, ShardError::DiskFull | ShardError::DiskOut) {
+                if matches!(error, ShardError::DiskFull | ShardError::DiskOutOfService) {
                     self.rejecting_disks
                         .lock()
                         .insert(shard_to_repair.home_disk);
@@ -486,12 +487,13 @@ impl RepairContext {
 fn verify_and_build_record(
     map: &ClusterMap,
     row: &StripeRow,
-    shard_to_repair: NeededShard,
+    shard_to_repair: ShardToRepair,
     memory: Buffer,
 ) -> Option<VerifiedRecord<Buffer>> {
-    let (payload_offset, shard_bytes) = (header_bytes(row.shard_bytes()), row.shard_bytes());
+    let (payload_offset, shard_bytes) =
+        (payload_offset_bytes(row.shard_bytes()), row.shard_bytes());
     let checksums = block_sums(memory.get(payload_offset..payload_offset + shard_bytes)?);
-    let table = ShardTable {
+    let table = ShardChecksums {
         payload_bytes: shard_bytes as u32,
         block_sums: checksums.to_vec(),
     };
@@ -511,9 +513,9 @@ fn verify_and_build_record(
 fn build_record(
     map: &ClusterMap,
     row: &StripeRow,
-    shard_to_repair: NeededShard,
+    shard_to_repair: ShardToRepair,
     memory: Buffer,
-    table: &ShardTable,
+    table: &ShardChecksums,
 ) -> Option<VerifiedRecord<Buffer>> {
     let header = ShardHeader {
         stripe: row.id,

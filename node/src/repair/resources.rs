@@ -6,7 +6,7 @@
 
 use super::latency::DiskLatencies;
 use super::peers::PeerConnections;
-use super::progress::Counters;
+use super::progress::RepairCounters;
 use crate::config::NodeConfig;
 use crate::peer::FetchError;
 use crate::rate_limiter::RateLimiter;
@@ -32,7 +32,7 @@ pub(super) struct RepairResources {
     state: Mutex<PoolState>,
     pub(super) limiter: RateLimiter,
     pub(super) latencies: DiskLatencies,
-    pub(super) counters: Arc<Counters>,
+    pub(super) counters: Arc<RepairCounters>,
     pub(super) codec: Arc<dyn Codec>,
 }
 
@@ -52,7 +52,7 @@ pub(super) struct RepairPool {
 }
 
 impl RepairResources {
-    pub(super) fn new(config: &NodeConfig, counters: &Arc<Counters>) -> Self {
+    pub(super) fn new(config: &NodeConfig, counters: &Arc<RepairCounters>) -> Self {
         Self {
             config: config.clone(),
             state: Mutex::default(),

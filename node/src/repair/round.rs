@@ -15,12 +15,12 @@ mod complete;
 
 pub(super) use complete::DeferredSlots;
 
-use super::assignment::{NeededShard, RepairAssignment};
+use super::assignment::{RepairAssignment, ShardToRepair};
 use super::postponed::{FailedShards, RetryConditions};
 use super::rebuild::RepairJob;
-use super::spread::{full_disks, has_space};
+use super::spread::{full_or_unhealthy_disks, has_space};
 use super::work::RoundScheduler;
-use super::{RoundError, Worker};
+use super::{RepairWorker, RoundError};
 use crate::store::ShardKey;
 use crate::stripe_table::fetch_row;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
@@ -33,7 +33,7 @@ use tokio::time::Instant;
 
 /// How a round ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Outcome {
+pub(super) enum RoundOutcome {
     /// Nothing is left to do.
     Done,
     /// The round must start again: some metadata group has not committed the map change yet, or a
@@ -43,23 +43,23 @@ pub(super) enum Outcome {
     Incomplete,
 }
 
-pub(super) struct Round<'a> {
-    worker: &'a Worker,
-    skipped_shards: Arc<FailedShards>,
+pub(super) struct RepairRound<'a> {
+    worker: &'a RepairWorker,
+    postponed_shards_to_skip: Arc<FailedShards>,
 }
 
-impl<'a> Round<'a> {
-    pub(super) fn new(worker: &'a Worker) -> Self {
+impl<'a> RepairRound<'a> {
+    pub(super) fn new(worker: &'a RepairWorker) -> Self {
         let conditions = retry_conditions(worker, worker.metadata.map().epoch);
         Self {
             worker,
-            skipped_shards: worker
+            postponed_shards_to_skip: worker
                 .postponed_shards
                 .shards_to_skip(&conditions, Instant::now()),
         }
     }
 
-    pub(super) async fn run(self) -> Result<Outcome, RoundError> {
+    pub(super) async fn run(self) -> Result<RoundOutcome, RoundError> {
         let worker = self.worker;
         let mut damage_repair_jobs = self.jobs_for_damaged_copies().await?;
         let has_moving_slots = self.has_moving_slots(&worker.metadata.map());
@@ -75,14 +75,14 @@ impl<'a> Round<'a> {
         else {
             return Err(RoundError::UnexpectedResponse);
         };
-        let full_disks = full_disks(&status);
+        let full_disks = full_or_unhealthy_disks(&status);
         let ClusterStatus {
             map,
             fences_pending,
             ..
         } = status;
         if !fences_pending.is_empty() || worker.metadata.index_groups().is_empty() {
-            return Ok(Outcome::Retry);
+            return Ok(RoundOutcome::Retry);
         }
         let assignment = self.assignment(&map);
         let (mut shard_count, urgency_ranks) = self.count_needed_shards(&assignment).await?;
@@ -99,7 +99,7 @@ impl<'a> Round<'a> {
         }
         worker
             .counters
-            .start_round(shard_count + self.skipped_shards.count);
+            .start_round(shard_count + self.postponed_shards_to_skip.count);
         tracing::info!(
             shards = shard_count,
             slots = assignment.moving_slots().len(),
@@ -117,9 +117,11 @@ impl<'a> Round<'a> {
         };
         scheduler.close().await;
         result?;
-        if scheduler.is_superseded {
-            tracing::info!("restarting the repair round: a newer cluster map shows more lost shards");
-            return Ok(Outcome::Retry);
+        if scheduler.must_restart {
+            tracing::info!(
+                "restarting the repair round: a newer cluster map shows more lost shards"
+            );
+            return Ok(RoundOutcome::Retry);
         }
         self.complete_slots(
             &assignment,
@@ -136,10 +138,10 @@ impl<'a> Round<'a> {
     }
 
     /// Records the shards that remain unrepaired, for progress reports and for later rounds.
-    fn finish(&self, epoch: Epoch, failed_shards: FailedShards) -> Outcome {
-        let remaining_shards = self.skipped_shards.count + failed_shards.count;
+    fn finish(&self, epoch: Epoch, failed_shards: FailedShards) -> RoundOutcome {
+        let remaining_shards = self.postponed_shards_to_skip.count + failed_shards.count;
         self.worker.counters.set_remaining(remaining_shards);
-        if self.skipped_shards.count == 0 {
+        if self.postponed_shards_to_skip.count == 0 {
             self.worker.postponed_shards.record(
                 retry_conditions(self.worker, epoch),
                 failed_shards,
@@ -147,17 +149,18 @@ impl<'a> Round<'a> {
             );
         }
         if remaining_shards == 0 {
-            Outcome::Done
+            RoundOutcome::Done
         } else {
-            Outcome::Incomplete
+            RoundOutcome::Incomplete
         }
     }
 
     fn assignment<'m>(&'m self, map: &'m ClusterMap) -> RepairAssignment<'m> {
-        RepairAssignment::new(map, self.healthy_disks()).without_postponed(&self.skipped_shards)
+        RepairAssignment::new(map, self.disks_in_service())
+            .without_postponed(&self.postponed_shards_to_skip)
     }
 
-    fn healthy_disks(&self) -> impl Iterator<Item = DiskId> + '_ {
+    fn disks_in_service(&self) -> impl Iterator<Item = DiskId> + '_ {
         self.worker
             .disks
             .iter()
@@ -169,16 +172,18 @@ impl<'a> Round<'a> {
     /// references. Marks the other damaged copies as unreferenced.
     async fn jobs_for_damaged_copies(&self) -> Result<Vec<RepairJob>, RoundError> {
         let mut damaged_copies: BTreeMap<StripeId, Vec<(DiskId, ShardKey)>> = BTreeMap::new();
-        for disk_id in self.healthy_disks() {
+        for disk_id in self.disks_in_service() {
             let keys = self
                 .worker
                 .disks
                 .get(&disk_id)
                 .map(|store| store.damaged_keys())
                 .unwrap_or_default();
-            let keys = keys
-                .into_iter()
-                .filter(|key| !self.skipped_shards.contains(key.stripe, key.index));
+            let keys = keys.into_iter().filter(|key| {
+                !self
+                    .postponed_shards_to_skip
+                    .contains(key.stripe, key.index)
+            });
             keys.for_each(|key| {
                 damaged_copies
                     .entry(key.stripe)
@@ -218,9 +223,9 @@ impl<'a> Round<'a> {
                         .await;
                 }
             }
-            let needed_shards: Vec<NeededShard> = referenced_copies
+            let needed_shards: Vec<ShardToRepair> = referenced_copies
                 .into_iter()
-                .map(|(disk_id, key)| NeededShard {
+                .map(|(disk_id, key)| ShardToRepair {
                     index: key.index,
                     home_disk: disk_id,
                     override_disk: None,
@@ -274,7 +279,7 @@ impl<'a> Round<'a> {
     }
 }
 
-fn retry_conditions(worker: &Worker, epoch: Epoch) -> RetryConditions {
+fn retry_conditions(worker: &RepairWorker, epoch: Epoch) -> RetryConditions {
     let writable_disks = worker
         .disks
         .iter()
@@ -289,5 +294,7 @@ fn retry_conditions(worker: &Worker, epoch: Epoch) -> RetryConditions {
 fn row_references_copy(map: &ClusterMap, row: &StripeRow, disk_id: DiskId, key: &ShardKey) -> bool {
     row.digests[key.index.get()] == key.digest
         && !map.is_lost(disk_id)
-        && map.holders(row, key.index).any(|holder| holder == disk_id)
+        && map
+            .shard_locations(row, key.index)
+            .any(|holder| holder == disk_id)
 }

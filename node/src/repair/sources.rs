@@ -20,7 +20,7 @@ use tenfour_rdma::Buffer;
 use tenfour_types::level::VERIFY_AT_READER_LEVEL;
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, TOTAL_SHARDS};
 use tenfour_types::record::shard_digest;
-use tenfour_types::shard_service::{ShardRef, ShardTable, ToNode};
+use tenfour_types::shard_service::{ShardChecksums, ShardRef, ToNode};
 use tenfour_types::{DiskId, Level, NodeId, Scaled, ShardIndex, StripeRow};
 
 /// Timeout for a reconstruction on another node. It is longer than a fetch's timeout, because that
@@ -43,7 +43,7 @@ pub(super) struct FetchedShard {
     pub(super) range: std::ops::Range<usize>,
     /// The shard's block checksums, as reported by the node that holds it. They are known to match
     /// the payload only if the shard was fetched with `VerifyMode::EachShard`.
-    pub(super) table: ShardTable,
+    pub(super) table: ShardChecksums,
 }
 
 /// Selects which data is verified against its checksums.
@@ -57,11 +57,11 @@ pub(super) enum VerifyMode {
 }
 
 /// Returns the memory needed for the inputs of a reconstruction, in bytes.
-pub(super) fn input_bytes(row: &StripeRow) -> usize {
+pub(super) fn reconstruction_input_bytes(row: &StripeRow) -> usize {
     row.shape().data_shards() * fetch_buffer_bytes(row.shard_bytes()).next_multiple_of(4096)
 }
 
-pub(super) fn matches_digest(row: &StripeRow, index: ShardIndex, table: &ShardTable) -> bool {
+pub(super) fn matches_digest(row: &StripeRow, index: ShardIndex, table: &ShardChecksums) -> bool {
     table.payload_bytes as usize == row.shard_bytes()
         && shard_digest(row.id, index, table.payload_bytes, &table.block_sums)
             == row.digests[index.get()]
@@ -115,7 +115,7 @@ impl ShardSources {
         let latency_rank = |index: ShardIndex| {
             let holder = self
                 .map
-                .holders(row, index)
+                .shard_locations(row, index)
                 .next()
                 .filter(|_| first_parity.is_none());
             let holder = holder.filter(|holder| !self.disks.contains_key(holder));
@@ -127,7 +127,7 @@ impl ShardSources {
         ordered_candidates.sort_by_cached_key(|index| {
             let may_hang = self
                 .map
-                .holders(row, *index)
+                .shard_locations(row, *index)
                 .any(|holder| self.map.is_lost(holder));
             (may_hang, parity_rank(*index), latency_rank(*index))
         });
@@ -160,7 +160,7 @@ impl ShardSources {
             for result in join_all(
                 batch
                     .into_iter()
-                    .map(|index| self.fetch_from_any(row, index, verify_mode)),
+                    .map(|index| self.fetch_from_any_holder(row, index, verify_mode)),
             )
             .await
             {
@@ -175,7 +175,7 @@ impl ShardSources {
 
     /// Returns whether the shard is on a local disk, or on a node that accepts a connection.
     async fn is_reachable(&self, row: &StripeRow, index: ShardIndex) -> bool {
-        for holder in self.map.holders(row, index).collect::<Vec<_>>() {
+        for holder in self.map.shard_locations(row, index).collect::<Vec<_>>() {
             let is_local = self.disks.contains_key(&holder);
             let node = self.map.node_of(holder);
             if is_local
@@ -188,14 +188,14 @@ impl ShardSources {
     }
 
     /// Fetches a shard from the first disk that can supply it.
-    async fn fetch_from_any(
+    async fn fetch_from_any_holder(
         &self,
         row: &StripeRow,
         index: ShardIndex,
         verify_mode: VerifyMode,
     ) -> Result<FetchedShard, FetchError> {
         let mut last_error = FetchError::ConnectionLost;
-        for holder in self.map.holders(row, index).collect::<Vec<_>>() {
+        for holder in self.map.shard_locations(row, index).collect::<Vec<_>>() {
             let memory = self
                 .pool
                 .lease(fetch_buffer_bytes(row.shard_bytes()))

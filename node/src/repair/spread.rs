@@ -4,7 +4,7 @@
 //!
 //! As in all repair, the receiving node creates the copy, with no coordinator. Every node derives
 //! the moves from the stripe's row and the reported disk usage
-//! ([`ClusterMap::respread_misplaced`]). If two nodes each conclude that they should receive a
+//! ([`ClusterMap::plan_misplaced_shard_moves`]). If two nodes each conclude that they should receive a
 //! shard, both make a copy. The first to commit the new location wins, and the other copy becomes
 //! garbage.
 //!
@@ -14,10 +14,10 @@
 //! commit may reference a copy that was tombstoned meanwhile. Scrub then finds the shard missing,
 //! and repair rebuilds it.
 
-use super::assignment::NeededShard;
+use super::assignment::ShardToRepair;
 use super::rebuild::{RepairContext, RepairJob, RepairJobResult};
 use super::work::RoundScheduler;
-use super::{RoundError, Worker};
+use super::{RepairWorker, RoundError};
 use crate::peer::RESPONSE_TIMEOUT;
 use crate::store::ShardKey;
 use std::collections::BTreeSet;
@@ -48,7 +48,7 @@ pub(super) fn has_space(status: &DiskStatus) -> bool {
 }
 
 /// Returns the disks that their nodes report as full or unhealthy.
-pub(super) fn full_disks(status: &ClusterStatus) -> BTreeSet<DiskId> {
+pub(super) fn full_or_unhealthy_disks(status: &ClusterStatus) -> BTreeSet<DiskId> {
     let disk_statuses = status.disks.values().flatten();
     disk_statuses
         .filter(|disk| !has_space(disk))
@@ -58,7 +58,7 @@ pub(super) fn full_disks(status: &ClusterStatus) -> BTreeSet<DiskId> {
 
 /// Scans the stripes that have misplaced shards, and copies to this node the shards that should be
 /// spread to it. Returns the number of shards moved.
-pub(super) async fn spread_shards(worker: &Worker) -> Result<usize, RoundError> {
+pub(super) async fn spread_shards(worker: &RepairWorker) -> Result<usize, RoundError> {
     if worker.metadata.level() < INDEX_COMMAND_COUNTS.level_of(&spread_command(Vec::new())) {
         return Ok(0);
     }
@@ -72,17 +72,17 @@ pub(super) async fn spread_shards(worker: &Worker) -> Result<usize, RoundError> 
         .filter(|disk| has_space(disk))
         .map(|disk| disk.disk)
         .collect();
-    let is_local = |disk: &DiskId| {
+    let is_usable_local_disk = |disk: &DiskId| {
         worker
             .disks
             .get(disk)
             .is_some_and(|store| !store.is_poisoned())
     };
     // If all disks have space, normal repair returns the shards to their home disks instead.
-    if disk_statuses().all(has_space) || !writable_disks.iter().any(is_local) {
+    if disk_statuses().all(has_space) || !writable_disks.iter().any(is_usable_local_disk) {
         return Ok(0);
     }
-    let jobs = jobs_to_spread(worker, &status.map, &writable_disks, is_local).await?;
+    let jobs = jobs_to_spread(worker, &status.map, &writable_disks, is_usable_local_disk).await?;
     if jobs.is_empty() {
         return Ok(0);
     }
@@ -109,7 +109,7 @@ pub(super) async fn spread_shards(worker: &Worker) -> Result<usize, RoundError> 
 
 /// Returns the stripes with shards to spread to this node, least redundant first.
 async fn jobs_to_spread(
-    worker: &Worker,
+    worker: &RepairWorker,
     map: &ClusterMap,
     writable_disks: &BTreeSet<DiskId>,
     is_local: impl Fn(&DiskId) -> bool,
@@ -130,12 +130,13 @@ async fn jobs_to_spread(
             let Some(last_row) = rows.last() else { break };
             cursor = Some(last_row.id);
             for row in rows {
-                let moves = map.respread_misplaced(&row, |disk| writable_disks.contains(&disk));
+                let moves =
+                    map.plan_misplaced_shard_moves(&row, |disk| writable_disks.contains(&disk));
                 let moves = moves
                     .into_iter()
                     .filter(|(_, destination)| is_local(destination));
-                let needed_shards: Vec<NeededShard> = moves
-                    .map(|(index, disk)| NeededShard {
+                let needed_shards: Vec<ShardToRepair> = moves
+                    .map(|(index, disk)| ShardToRepair {
                         index,
                         home_disk: disk,
                         override_disk: row.override_for(index),
@@ -162,12 +163,12 @@ async fn jobs_to_spread(
 /// Records a shard's new disk in its stripe row, provided that the new copy is still intact.
 /// Returns whether the row was updated.
 async fn commit_override(
-    worker: &Worker,
+    worker: &RepairWorker,
     context: &RepairContext,
     row: &StripeRow,
-    shard: NeededShard,
+    shard: ShardToRepair,
 ) -> Result<bool, RoundError> {
-    let NeededShard {
+    let ShardToRepair {
         index,
         home_disk: disk,
         override_disk: Some(previous_disk),

@@ -1,12 +1,12 @@
 //! Schedules a round's stripe repairs concurrently, within the concurrency limit.
 
-use super::assignment::{NeededShard, RepairAssignment};
+use super::assignment::{RepairAssignment, ShardToRepair};
 use super::concurrency::ConcurrencyLimit;
 use super::help::HelperLoads;
 use super::postponed::FailedShards;
 use super::rebuild::{RepairContext, RepairJob, RepairJobResult};
 use super::sources::ShardSources;
-use super::{RoundError, Worker};
+use super::{RepairWorker, RoundError};
 use crate::rate_limiter::RateLimiter;
 use crate::stripe_table::fetch_row;
 use parking_lot::Mutex;
@@ -29,7 +29,7 @@ const HANDLED_STRIPES_MAX: usize = 1 << 20;
 const RATE_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) struct RoundScheduler<'a> {
-    worker: &'a Worker,
+    worker: &'a RepairWorker,
     context: Arc<RepairContext>,
     concurrency: ConcurrencyLimit,
     jobs: JoinSet<RepairJobResult>,
@@ -41,14 +41,14 @@ pub(super) struct RoundScheduler<'a> {
     pub(super) failed_shards: FailedShards,
     rate_refreshed_at: Option<Instant>,
     /// Epoch of the newest map that was checked for new losses.
-    checked_epoch: Epoch,
+    last_checked_epoch: Epoch,
     /// Set if more shards were lost during the round. The round then ends early and reports no
     /// slots as complete.
-    pub(super) is_superseded: bool,
+    pub(super) must_restart: bool,
 }
 
 impl<'a> RoundScheduler<'a> {
-    pub(super) fn new(worker: &'a Worker, map: &Arc<ClusterMap>) -> Result<Self, RoundError> {
+    pub(super) fn new(worker: &'a RepairWorker, map: &Arc<ClusterMap>) -> Result<Self, RoundError> {
         let config = &worker.config;
         let sources = ShardSources {
             map: Arc::clone(map),
@@ -76,8 +76,8 @@ impl<'a> RoundScheduler<'a> {
             overrides_to_clear: BTreeMap::new(),
             failed_shards: FailedShards::default(),
             rate_refreshed_at: None,
-            checked_epoch: map.epoch,
-            is_superseded: false,
+            last_checked_epoch: map.epoch,
+            must_restart: false,
         })
     }
 
@@ -108,7 +108,7 @@ impl<'a> RoundScheduler<'a> {
         handled_stripes: &mut HashSet<StripeId>,
     ) -> Result<(), RoundError> {
         let mut row_scan = assignment.scan_rows(&self.worker.metadata);
-        while !self.has_new_losses(assignment)
+        while !self.check_for_new_losses(assignment)
             && let Some(page) = row_scan.next_page().await?
         {
             self.refresh_rebalance_rate().await;
@@ -131,15 +131,15 @@ impl<'a> RoundScheduler<'a> {
     }
 
     /// Returns whether the newest map assigns this node lost shards that this round does not cover,
-    /// and if so sets `is_superseded`. The round then restarts, so that those shards do not wait
+    /// and if so sets `must_restart`. The round then restarts, so that those shards do not wait
     /// for its end, which may be hours away.
-    fn has_new_losses(&mut self, assignment: &RepairAssignment<'_>) -> bool {
+    fn check_for_new_losses(&mut self, assignment: &RepairAssignment<'_>) -> bool {
         let map = self.worker.metadata.map();
-        if map.epoch > self.checked_epoch {
-            self.checked_epoch = map.epoch;
-            self.is_superseded |= assignment.has_uncovered_losses(&map);
+        if map.epoch > self.last_checked_epoch {
+            self.last_checked_epoch = map.epoch;
+            self.must_restart |= assignment.has_uncovered_losses(&map);
         }
-        self.is_superseded
+        self.must_restart
     }
 
     /// Fetches the cluster-wide rebalance rate limit, at most once per `RATE_REFRESH_INTERVAL`.
@@ -221,10 +221,10 @@ impl<'a> RoundScheduler<'a> {
             // The object was deleted meanwhile, along with its shards.
             return Ok(());
         }
-        for NeededShard { index, .. } in &failed_shards {
+        for ShardToRepair { index, .. } in &failed_shards {
             self.failed_shards.add(&row, *index);
         }
-        let to_stale_override = |shard: NeededShard| {
+        let to_stale_override = |shard: ShardToRepair| {
             shard.override_disk.map(|disk| DisplacedShard {
                 stripe: row.id,
                 index: shard.index,

@@ -21,7 +21,7 @@ use crate::OpenDisks;
 use crate::background::BackgroundTask;
 use crate::config::{NodeConfig, ScrubConfig};
 use crate::store::DiskStore;
-use progress::Counters;
+use progress::ScrubCounters;
 use scrubber::Scrubber;
 use state::ScrubState;
 use std::collections::BTreeMap;
@@ -38,7 +38,7 @@ pub struct Scrub {
     /// wait on, is dropped.
     _scrubbers: BackgroundTask,
     open_disks: watch::Receiver<OpenDisks>,
-    counters: Arc<Counters>,
+    counters: Arc<ScrubCounters>,
     latest_request_number: watch::Sender<u64>,
 }
 
@@ -48,7 +48,8 @@ impl Scrub {
         open_disks: watch::Receiver<OpenDisks>,
         metadata: &Metadata,
     ) -> Self {
-        let (counters, latest_request_number) = (Arc::<Counters>::default(), watch::Sender::new(0));
+        let (counters, latest_request_number) =
+            (Arc::<ScrubCounters>::default(), watch::Sender::new(0));
         let spawner = ScrubberSpawner {
             config: config.scrub,
             metadata: metadata.clone(),
@@ -103,7 +104,7 @@ impl Scrub {
 struct ScrubberSpawner {
     config: ScrubConfig,
     metadata: Metadata,
-    counters: Arc<Counters>,
+    counters: Arc<ScrubCounters>,
     latest_request_number: watch::Receiver<u64>,
 }
 

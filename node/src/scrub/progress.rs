@@ -18,7 +18,7 @@ pub(super) enum Finding {
 }
 
 #[derive(Default)]
-pub(super) struct Counters(Mutex<BTreeMap<DiskId, DiskCounters>>);
+pub(super) struct ScrubCounters(Mutex<BTreeMap<DiskId, DiskCounters>>);
 
 #[derive(Clone, Copy, Default)]
 struct DiskCounters {
@@ -30,7 +30,7 @@ struct DiskCounters {
     missing_count: u64,
 }
 
-impl Counters {
+impl ScrubCounters {
     /// Records a disk's scrub state, and the total size of its copies.
     pub(super) fn set_state(&self, disk: DiskId, state: ScrubState, bytes_to_read: u64) {
         let mut counters_by_disk = self.0.lock();
@@ -98,7 +98,7 @@ mod tests {
 
     #[test]
     fn request_completes_when_last_serving_disk_finishes() {
-        let counters = Counters::default();
+        let counters = ScrubCounters::default();
         let mut first_state = ScrubState {
             uptime_s: 100,
             ..ScrubState::default()

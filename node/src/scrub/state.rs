@@ -53,7 +53,7 @@ const FIRST_CYCLE_SPREAD_DIVISOR: u32 = 5;
 
 impl ScrubState {
     /// Returns whether a cycle should start, on request or on schedule.
-    pub(super) fn is_due(
+    pub(super) fn is_cycle_due(
         &self,
         disk: DiskId,
         latest_request_number: u64,
@@ -82,7 +82,7 @@ impl ScrubState {
     }
 
     /// Returns whether the running cycle was requested by an operator.
-    pub(super) fn is_requested(&self) -> bool {
+    pub(super) fn is_operator_requested(&self) -> bool {
         self.phase != Phase::Idle && self.request_number > self.completed_request_number
     }
 
@@ -203,32 +203,35 @@ mod tests {
             ..ScrubState::default()
         };
         assert!(
-            !state.is_due(FIRST_DISK, 0, day),
+            !state.is_cycle_due(FIRST_DISK, 0, day),
             "no cycle should be due right after the disk starts"
         );
         state.uptime_s = 600;
-        assert!(state.is_due(FIRST_DISK, 0, day) && !state.is_due(FIRST_DISK, 0, None));
+        assert!(state.is_cycle_due(FIRST_DISK, 0, day) && !state.is_cycle_due(FIRST_DISK, 0, None));
         state.start_cycle(0, 1);
         state.uptime_s = 90_000;
         assert!(
-            !state.is_due(FIRST_DISK, 0, day),
+            !state.is_cycle_due(FIRST_DISK, 0, day),
             "no new cycle should be due while one is running"
         );
         assert!(
-            state.is_due(FIRST_DISK, 1, None),
+            state.is_cycle_due(FIRST_DISK, 1, None),
             "a request should restart the cycle, since it must cover all current data"
         );
         state.start_cycle(1, 1);
-        assert!(state.is_requested() && !state.is_due(FIRST_DISK, 1, day));
+        assert!(state.is_operator_requested() && !state.is_cycle_due(FIRST_DISK, 1, day));
         state.finish_cycle();
         assert_eq!(
-            (state.completed_request_number, state.is_requested()),
+            (
+                state.completed_request_number,
+                state.is_operator_requested()
+            ),
             (1, false)
         );
         state.uptime_s += 86_399;
-        assert!(!state.is_due(FIRST_DISK, 1, day));
+        assert!(!state.is_cycle_due(FIRST_DISK, 1, day));
         state.uptime_s += 1;
-        assert!(state.is_due(FIRST_DISK, 1, day));
+        assert!(state.is_cycle_due(FIRST_DISK, 1, day));
     }
 
     #[test]

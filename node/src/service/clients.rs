@@ -20,7 +20,7 @@ use tenfour_rdma::{
     ForeignDomain, IncomingConnection, Listener, Pool, Provider, Tunables,
     all_and_optional_providers,
 };
-use tenfour_types::direct::{Admission, ClientAccess, DC_WRITE_TIMEOUT, Ticket};
+use tenfour_types::direct::{Admission, DC_WRITE_TIMEOUT, DirectReadSupport, Ticket};
 use tenfour_types::limits::SHARD_BYTES_MAX;
 use tenfour_types::native::PUBLIC_HANDSHAKE_KEY;
 use tenfour_types::{NodeId, Scaled, Wire, WireEncryption};
@@ -54,9 +54,9 @@ pub(super) struct Client {
 }
 
 /// The connections and memory through which a node sends direct reads to clients.
-pub(super) struct Clients {
+pub(super) struct DirectReadClients {
     /// The endpoints and transports that the node reports to gateways.
-    pub(super) access: ClientAccess,
+    pub(super) access: DirectReadSupport,
     /// Set if the node serves direct reads over the RDMA dynamically connected (DC) transport.
     pub(super) dc_domain: Option<ForeignDomain>,
     /// Set if the node has client listeners.
@@ -72,12 +72,12 @@ pub(super) struct Clients {
     connection_added: Notify,
 }
 
-impl Clients {
+impl DirectReadClients {
     /// Registers the memory for clients, and binds the listeners. Does nothing if neither
     /// `client_listen` nor `client_dc_bytes` is set.
     pub(super) async fn open(config: &NodeConfig) -> Result<(Self, Vec<Listener>), StartError> {
         let (providers, optional_providers) = all_and_optional_providers(&config.client_listen);
-        let private_pools_bytes = if providers.contains(&Provider::Shm) {
+        let total_private_pool_bytes = if providers.contains(&Provider::Shm) {
             config.client_bytes / 2
         } else {
             0
@@ -96,7 +96,8 @@ impl Clients {
         };
         let (mut listener_domain, mut listeners) = (None, Vec::new());
         if !providers.is_empty() {
-            let shared_config = domain_config(providers, config.client_bytes - private_pools_bytes);
+            let shared_config =
+                domain_config(providers, config.client_bytes - total_private_pool_bytes);
             let domain = Domain::open_with_fallback(shared_config, &optional_providers)?;
             listeners = domain
                 .listen_all(&config.client_listen)
@@ -108,16 +109,16 @@ impl Clients {
         let dc_domain = open_dc_domain(config, &endpoints)?;
         let to_advertised_string = |endpoint| AdvertisedEndpoint::local(endpoint).to_string();
         let clients = Self {
-            access: ClientAccess {
+            access: DirectReadSupport {
                 endpoints: endpoints.into_iter().map(to_advertised_string).collect(),
-                serves_dc_targets: dc_domain.is_some(),
+                can_write_to_dc_targets: dc_domain.is_some(),
             },
             dc_domain,
             listener_domain,
             node: config.node,
             cluster_key: config.cluster_key.clone(),
             private_pool_config: domain_config(vec![Provider::Shm], PRIVATE_POOL_BYTES),
-            private_pool_permits: Semaphore::new(private_pools_bytes / PRIVATE_POOL_BYTES),
+            private_pool_permits: Semaphore::new(total_private_pool_bytes / PRIVATE_POOL_BYTES),
             sessions: Mutex::default(),
             connection_added: Notify::new(),
         };

@@ -1,16 +1,16 @@
 //! Lists a disk's shard copies page by page, for use during a metadata restore.
 
 use super::responses::{PendingResponse, StorageResponse};
-use crate::store::{DiskStore, Page, ShardKey, StoredCopy};
+use crate::store::{CopyPage, DiskStore, ShardKey, StoredCopy};
 use std::sync::Arc;
 use tenfour_rdma::Buffer;
-use tenfour_types::shard_service::{COPIES_PER_PAGE_MAX, Copies, CopyKey};
+use tenfour_types::shard_service::{COPIES_PER_PAGE_MAX, CopyKey, ShardCopyPage};
 
 /// Maximum number of pending page requests per peer.
 pub(super) const PENDING_PAGES_MAX: usize = 64;
 
 /// Looks up a page of copies in a background task, since the disk may be slow.
-pub(super) fn list_page(
+pub(super) fn spawn_list_page(
     store: Arc<DiskStore<Buffer>>,
     cursor: Option<CopyKey>,
     limit: u16,
@@ -30,13 +30,13 @@ pub(super) fn list_page(
     });
 }
 
-fn to_response(Page { copies, next }: Page) -> Copies {
+fn to_response(CopyPage { copies, next }: CopyPage) -> ShardCopyPage {
     let entries = copies.iter().map(
         |StoredCopy {
              key, payload_bytes, ..
          }| (CopyKey::from(key), *payload_bytes),
     );
-    Copies {
+    ShardCopyPage {
         entries: entries.collect(),
         next: next.as_ref().map(CopyKey::from),
     }

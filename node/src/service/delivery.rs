@@ -4,7 +4,7 @@
 //! Invariant: a client receives exactly the requested bytes, and only after the blocks that hold
 //! them have been verified against the digest in the request.
 
-use super::NodeState;
+use super::SharedNodeState;
 use crate::store::{FetchRange, FetchedBlocks, ReadOptions, ShardKey, fetch_buffer_bytes};
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -18,7 +18,8 @@ use tenfour_rdma::{
 };
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::direct::{
-    DC_WRITE_TIMEOUT, DcMemory, Delivery, DeliveryError, Destination, DigestKind, READY_LEASE,
+    DC_WRITE_START_TIMEOUT, DC_WRITE_TIMEOUT, DcMemory, Delivery, DeliveryError, Destination,
+    DigestKind,
 };
 use tenfour_types::limits::{CRC_BLOCK_BYTES, SHARD_BYTES_MAX};
 use tenfour_types::native::crc64_digest;
@@ -52,22 +53,22 @@ impl VerifiedChunk {
 
 /// The deliveries that one gateway has requested. Each runs in a task of its own.
 pub(super) struct Deliveries {
-    node_state: Arc<NodeState>,
-    gateway: Connection,
+    node_state: Arc<SharedNodeState>,
+    gateway_connection: Connection,
     permits: Arc<Semaphore>,
     /// Deliveries over the dynamically connected (DC) transport whose chunks have been read and
     /// that await the gateway's `StartWrite`. The key is the id of the `Deliver` request; the
     /// channel receives the id of the `StartWrite` request.
-    ready_deliveries: Mutex<HashMap<u32, oneshot::Sender<u32>>>,
+    deliveries_awaiting_start_write: Mutex<HashMap<u32, oneshot::Sender<u32>>>,
 }
 
 impl Deliveries {
-    pub(super) fn new(node_state: Arc<NodeState>, gateway: Connection) -> Arc<Self> {
+    pub(super) fn new(node_state: Arc<SharedNodeState>, gateway: Connection) -> Arc<Self> {
         Arc::new(Self {
             node_state,
-            gateway,
+            gateway_connection: gateway,
             permits: Arc::new(Semaphore::new(DELIVERIES_MAX)),
-            ready_deliveries: Mutex::default(),
+            deliveries_awaiting_start_write: Mutex::default(),
         })
     }
 
@@ -99,7 +100,10 @@ impl Deliveries {
     /// Handles `StartWrite`: tells the delivery that was requested with the id `prepared_request`
     /// to write its chunk. Responds with `Expired` if that delivery is no longer waiting.
     pub(super) async fn start_write(&self, request: u32, prepared_request: u32) {
-        let sender = self.ready_deliveries.lock().remove(&prepared_request);
+        let sender = self
+            .deliveries_awaiting_start_write
+            .lock()
+            .remove(&prepared_request);
         if sender.is_none_or(|sender| sender.send(request).is_err()) {
             self.respond(request, Err(DeliveryError::Expired)).await;
         }
@@ -108,7 +112,7 @@ impl Deliveries {
     async fn respond(&self, request: u32, result: DeliveryResult) {
         let message = FromNode::Delivered { request, result }.to_bytes();
         // Ignore errors: the `Session` that serves this gateway handles connection failures.
-        let _ = self.gateway.post_send(message.into()).await;
+        let _ = self.gateway_connection.post_send(message.into()).await;
     }
 
     async fn write_to_client(
@@ -144,7 +148,7 @@ impl Deliveries {
     }
 
     /// Reads the chunk, reports it as ready, and writes it to the client if the gateway sends
-    /// `StartWrite` within `READY_LEASE`. That time limit tells the gateway when an unresponsive
+    /// `StartWrite` within `DC_WRITE_START_TIMEOUT`. That time limit tells the gateway when an unresponsive
     /// node can no longer start writing to the client's memory.
     async fn write_to_dc_target(&self, request: u32, delivery: &Delivery, memory: DcMemory) {
         let (queue_pair, chunk) = match self.prepare_dc_write(delivery, memory).await {
@@ -152,12 +156,14 @@ impl Deliveries {
             Err(error) => return self.respond(request, Err(error)).await,
         };
         let (sender, receiver) = oneshot::channel();
-        let lease_end = Instant::now() + READY_LEASE.scaled();
-        self.ready_deliveries.lock().insert(request, sender);
+        let lease_end = Instant::now() + DC_WRITE_START_TIMEOUT.scaled();
+        self.deliveries_awaiting_start_write
+            .lock()
+            .insert(request, sender);
         self.respond(request, Ok(chunk.digest)).await;
-        let confirmation = timeout_at(lease_end, receiver).await;
-        self.ready_deliveries.lock().remove(&request);
-        let Ok(Ok(write_request)) = confirmation else {
+        let start_write_result = timeout_at(lease_end, receiver).await;
+        self.deliveries_awaiting_start_write.lock().remove(&request);
+        let Ok(Ok(write_request)) = start_write_result else {
             return;
         };
         // Check the deadline again: after a process pause, `timeout_at` can return `Ok` even though
@@ -238,7 +244,7 @@ impl Deliveries {
         let store = self.node_state.disk(shard.disk);
         let store = store.ok_or_else(|| self.node_state.unavailable_error(shard.disk))?;
         if !self.node_state.epoch_check.can_serve_reads(shard.disk) {
-            return Err(ShardError::DiskOut);
+            return Err(ShardError::DiskOutOfService);
         }
         let block_range = whole_blocks(range.clone(), shard_bytes);
         let memory =
@@ -259,7 +265,7 @@ impl Deliveries {
         let on_done = move |result: Result<FetchedBlocks<Buffer>, (Buffer, ShardError)>| {
             let result = result.map_err(|(_, error)| error).and_then(|blocks| {
                 let mut chunk =
-                    extract_chunk(blocks, range, digest_kind).ok_or(ShardError::Disk)?;
+                    extract_chunk(blocks, range, digest_kind).ok_or(ShardError::DiskIo)?;
                 // Lease only after the disk read, so that successive chunks reuse the same few
                 // pages of the private pool, which are more likely to be in the CPU's cache.
                 let buffer = copy_pool.and_then(|pool| pool.try_lease(chunk.data.len()));
@@ -272,7 +278,9 @@ impl Deliveries {
             drop(sender.send(result));
         };
         store.fetch_with(options, fetch_range, memory, Box::new(on_done));
-        let (mut chunk, is_copied) = receiver.await.unwrap_or(Err(ShardError::DiskOut))?;
+        let (mut chunk, is_copied) = receiver
+            .await
+            .unwrap_or(Err(ShardError::DiskOutOfService))?;
         if !is_copied && let Some(private_pool) = private_pool {
             // The pool was full or fragmented, and the reader thread must not wait.
             let buffer = acquire_with_timeout(private_pool.lease(chunk.data.len())).await?;

@@ -58,7 +58,7 @@ impl EpochCheck {
         match latest_map.is_stale_sender(disk, sender_epoch) {
             true => Err(ShardError::StaleEpoch),
             false if latest_map.is_out(self.node, disk) || latest_map.map.is_lost(disk) => {
-                Err(ShardError::DiskOut)
+                Err(ShardError::DiskOutOfService)
             }
             false => Ok(()),
         }
@@ -70,7 +70,7 @@ impl EpochCheck {
     }
 
     /// Replaces `error` with `StaleEpoch` if the sender's outdated map may have caused it.
-    pub(super) fn refine_error(
+    pub(super) fn to_stale_epoch_if_outdated(
         &self,
         error: ShardError,
         disk: DiskId,
@@ -237,21 +237,29 @@ mod tests {
         );
         assert_eq!(epoch_check.check_store(LOCAL_DISK, Epoch(8)), Ok(()));
         let error_at_epoch = |sender_epoch| {
-            epoch_check.refine_error(ShardError::NotFound, LOCAL_DISK, Epoch(sender_epoch))
+            epoch_check.to_stale_epoch_if_outdated(
+                ShardError::NotFound,
+                LOCAL_DISK,
+                Epoch(sender_epoch),
+            )
         };
         assert_eq!(
             (error_at_epoch(7), error_at_epoch(8)),
             (ShardError::StaleEpoch, ShardError::NotFound)
         );
         let error_at_epoch = |sender_epoch| {
-            epoch_check.refine_error(ShardError::UnknownDisk, DiskId(99), Epoch(sender_epoch))
+            epoch_check.to_stale_epoch_if_outdated(
+                ShardError::UnknownDisk,
+                DiskId(99),
+                Epoch(sender_epoch),
+            )
         };
         assert_eq!(
             (error_at_epoch(7), error_at_epoch(8)),
             (ShardError::StaleEpoch, ShardError::UnknownDisk)
         );
         assert_eq!(
-            epoch_check.refine_error(ShardError::Damaged, LOCAL_DISK, Epoch(1)),
+            epoch_check.to_stale_epoch_if_outdated(ShardError::Damaged, LOCAL_DISK, Epoch(1)),
             ShardError::Damaged
         );
         epoch_check.set_map(&Arc::new(build_map(3)));
@@ -282,7 +290,7 @@ mod tests {
         );
         assert_eq!(
             epoch_check.check_store(LOCAL_DISK, Epoch(6)),
-            Err(ShardError::DiskOut)
+            Err(ShardError::DiskOutOfService)
         );
         advance_epoch(&epoch_check, &mut map, |map| {
             map.disks.get_mut(&LOCAL_DISK).unwrap().state = DiskState::Up;

@@ -1,8 +1,8 @@
 //! Accepts connections to the shard service. A peer is admitted if it proves that it has the
 //! cluster key, its `Hello` names this cluster and node, and this node has staging memory for it.
 
-use super::NodeState;
-use super::clients::Clients;
+use super::SharedNodeState;
+use super::clients::DirectReadClients;
 use super::session::{Session, wait_for_stop};
 use super::staging::{STAGING_BYTES_MIN, StagingMemory};
 use crate::StartError;
@@ -33,7 +33,9 @@ pub(crate) fn validate_config(config: &NodeConfig) -> Result<(), StartError> {
         ));
     }
     if config.fabric.is_empty() {
-        return Err(StartError::Config("no listen endpoint (`fabric`) is configured for the shard service"));
+        return Err(StartError::Config(
+            "no listen endpoint (`fabric`) is configured for the shard service",
+        ));
     }
     if config.staging_bytes < STAGING_BYTES_MIN {
         return Err(StartError::Config(
@@ -96,7 +98,7 @@ pub(crate) struct Listeners {
 impl Listeners {
     pub(crate) async fn start(
         config: &NodeConfig,
-        node_state: &Arc<NodeState>,
+        node_state: &Arc<SharedNodeState>,
     ) -> Result<Self, StartError> {
         let name = format!("node-{}", config.node.0);
         let key = config.cluster_key.clone();
@@ -114,7 +116,7 @@ impl Listeners {
             tasks: Vec::new(),
             stop_sender,
         };
-        let (clients, client_listeners) = Clients::open(config).await?;
+        let (clients, client_listeners) = DirectReadClients::open(config).await?;
         let clients = node_state.clients.get_or_init(|| Arc::new(clients));
         for listener in client_listeners {
             let accept_future = clients.clone().accept_loop(listener, stop_receiver.clone());
@@ -152,7 +154,7 @@ impl Listeners {
 }
 
 async fn accept_loop(
-    node_state: Arc<NodeState>,
+    node_state: Arc<SharedNodeState>,
     staging: StagingMemory,
     mut listener: Listener,
     mut stop_receiver: watch::Receiver<bool>,
@@ -196,7 +198,7 @@ async fn accept_loop(
 
 /// Admits or rejects a peer, and runs its session.
 async fn serve_peer(
-    node_state: Arc<NodeState>,
+    node_state: Arc<SharedNodeState>,
     staging: StagingMemory,
     incoming: IncomingConnection,
     mut stop_receiver: watch::Receiver<bool>,
@@ -274,7 +276,7 @@ mod tests {
         let leased_buffers: Vec<_> =
             std::iter::from_fn(|| pool.try_lease(RECORD_BYTES_MAX)).collect();
         let config = NodeConfig::new(ClusterId([1; 16]), key.clone(), NodeId(1));
-        let node_state = Arc::new(NodeState::new(&config));
+        let node_state = Arc::new(SharedNodeState::new(&config));
         let mut listener = staging
             .domain
             .listen(&"tcp:127.0.0.1:0".parse().unwrap())

@@ -25,7 +25,7 @@ use crate::config::NodeConfig;
 use crate::disk_state::{DiskOpenState, DiskOpenStates};
 use crate::repair::ReconstructionHelper;
 use crate::store::DiskStore;
-use clients::Clients;
+use clients::DirectReadClients;
 use epoch_check::EpochCheck;
 use parking_lot::RwLock;
 use std::sync::{Arc, OnceLock, Weak};
@@ -35,20 +35,20 @@ use tenfour_types::{ClusterId, DiskId, NodeId};
 use tokio::sync::watch;
 
 /// State shared by all connections.
-pub(crate) struct NodeState {
+pub(crate) struct SharedNodeState {
     /// The open disks.
     open_disks: watch::Sender<OpenDisks>,
     /// The status to report for each configured disk while it is not open.
     placeholder_statuses: Vec<DiskStatus>,
     /// The state of the disks that are not open.
-    pub(crate) disk_states: watch::Sender<DiskOpenStates>,
+    pub(crate) unopened_disk_states: watch::Sender<DiskOpenStates>,
     pub(crate) epoch_check: EpochCheck,
     /// Reconstructs shards for other nodes, while repair is running.
     reconstructor: RwLock<Weak<ReconstructionHelper>>,
     /// The addresses of all nodes and metadata replicas, as last reported by the metadata service.
     topology: RwLock<Option<Arc<Topology>>>,
     /// The state for direct reads to clients. Set before the shard service accepts connections.
-    clients: OnceLock<Arc<Clients>>,
+    clients: OnceLock<Arc<DirectReadClients>>,
     cluster: ClusterId,
     node: NodeId,
     slots_per_peer: u16,
@@ -56,7 +56,7 @@ pub(crate) struct NodeState {
     backups_only: bool,
 }
 
-impl NodeState {
+impl SharedNodeState {
     pub(crate) fn new(config: &NodeConfig) -> Self {
         let placeholder_statuses = config.disks.iter().map(|disk| DiskStatus {
             disk: disk.id,
@@ -85,7 +85,7 @@ impl NodeState {
         Self {
             open_disks,
             placeholder_statuses,
-            disk_states,
+            unopened_disk_states: disk_states,
             epoch_check: EpochCheck::new(node),
             reconstructor: RwLock::default(),
             topology: RwLock::default(),
@@ -102,7 +102,7 @@ impl NodeState {
         let disk_id = store.id();
         self.open_disks
             .send_modify(|open_disks| drop(open_disks.insert(disk_id, Arc::new(store))));
-        self.disk_states
+        self.unopened_disk_states
             .send_modify(|disk_states| drop(disk_states.remove(&disk_id)));
     }
 
@@ -137,7 +137,7 @@ impl NodeState {
         if !self.epoch_check.can_serve_reads(shard.disk)
             || self.backups_only && !shard.stripe.is_backup()
         {
-            return Err(ShardError::DiskOut);
+            return Err(ShardError::DiskOutOfService);
         }
         Ok(store)
     }
@@ -170,7 +170,7 @@ impl NodeState {
     /// Returns the error for a request to a disk that is not open. The error is retryable if the
     /// disk is still opening.
     fn unavailable_error(&self, disk_id: DiskId) -> ShardError {
-        match self.disk_states.borrow().get(&disk_id) {
+        match self.unopened_disk_states.borrow().get(&disk_id) {
             Some(DiskOpenState::Opening(_)) => ShardError::Overloaded,
             _ => ShardError::UnknownDisk,
         }

@@ -3,25 +3,25 @@
 use crate::store::{FetchedBlocks, StoreOutcome};
 use bytes::Bytes;
 use tenfour_rdma::{Buffer, Completion, Connection, Frozen, OperationError, Remote};
-use tenfour_types::shard_service::{Copies, FromNode, ShardError, ShardRef, ShardTable};
+use tenfour_types::shard_service::{FromNode, ShardChecksums, ShardCopyPage, ShardError, ShardRef};
 use tenfour_types::{Epoch, Wire};
 use tokio::sync::mpsc;
 
 pub(super) enum StorageResponse {
     Stored {
-        slot: u16,
+        staging_slot: u16,
         outcome: StoreOutcome<Buffer>,
     },
     Fetched {
         fetch: FetchRequest,
-        result: Result<ShardWrite, ShardError>,
+        result: Result<FetchReply, ShardError>,
     },
     /// All reads of a `FetchMany` have finished.
     FetchedMany {
         request_id: u32,
         destination: Remote,
         memory: Buffer,
-        results: Vec<Result<ShardTable, ShardError>>,
+        results: Vec<Result<ShardChecksums, ShardError>>,
     },
     Reconstructed {
         request_id: u32,
@@ -35,7 +35,7 @@ pub(super) enum StorageResponse {
     },
     Copies {
         request_id: u32,
-        result: Result<Copies, ShardError>,
+        result: Result<ShardCopyPage, ShardError>,
     },
     /// The storage thread exited and dropped a job of this peer.
     JobDropped,
@@ -44,13 +44,13 @@ pub(super) enum StorageResponse {
 /// A pending RDMA WRITE of fetched shard data to a peer, and the `Fetched` message to send after
 /// it.
 #[derive(Clone)]
-pub(super) struct ShardWrite {
+pub(super) struct FetchReply {
     source: Frozen,
     destination: Remote,
     message: Bytes,
 }
 
-impl ShardWrite {
+impl FetchReply {
     pub(super) fn new(
         request: u32,
         destination: Remote,
@@ -59,7 +59,7 @@ impl ShardWrite {
         let source = fetched_blocks.memory.freeze().slice(fetched_blocks.range);
         let result = Ok(fetched_blocks.table);
         Ok(Self {
-            source: source.ok_or(ShardError::Disk)?,
+            source: source.ok_or(ShardError::DiskIo)?,
             destination,
             message: FromNode::Fetched { request, result }.to_bytes().into(),
         })

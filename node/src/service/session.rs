@@ -15,10 +15,10 @@
 mod compute;
 mod fetch_many;
 
-use super::NodeState;
-use super::copies::{PENDING_PAGES_MAX, list_page};
+use super::SharedNodeState;
+use super::copies::{PENDING_PAGES_MAX, spawn_list_page};
 use super::delivery::Deliveries;
-use super::responses::{FetchRequest, PendingResponse, ShardWrite, StorageResponse};
+use super::responses::{FetchReply, FetchRequest, PendingResponse, StorageResponse};
 use super::staging::SlotReservation;
 use crate::store::{
     Durable, FetchRange, FetchedBlocks, ReadOptions, ShardKey, StoreOutcome, VerifiedRecord,
@@ -68,17 +68,17 @@ struct PendingVerify {
 type LeaseFuture = Pin<Box<dyn Future<Output = Result<Buffer, LeaseError>> + Send>>;
 
 pub(super) struct Session {
-    node_state: Arc<NodeState>,
+    node_state: Arc<SharedNodeState>,
     connection: Connection,
     pool: Pool,
     _reservation: SlotReservation,
-    slots: Vec<Option<Grant<Open>>>,
+    staging_slot_grants: Vec<Option<Grant<Open>>>,
     response_tx: mpsc::UnboundedSender<StorageResponse>,
     response_rx: mpsc::UnboundedReceiver<StorageResponse>,
-    /// Fetches that are waiting for a buffer, in arrival order. `pending_lease` is the buffer
+    /// Fetches that are waiting for a buffer, in arrival order. `pending_buffer_lease` is the buffer
     /// allocation for the first of them.
     waiting_fetches: VecDeque<FetchRequest>,
-    pending_lease: Option<LeaseFuture>,
+    pending_buffer_lease: Option<LeaseFuture>,
     /// Number of fetches that have a buffer and are not finished. Shared with the reader threads,
     /// which complete most fetches themselves.
     fetches_in_flight: Arc<AtomicUsize>,
@@ -87,7 +87,7 @@ pub(super) struct Session {
     deferred_completions: VecDeque<Completion<()>>,
     deliveries: Arc<Deliveries>,
     /// Whether the peer is a repairing node, whose reads have lower priority than those of clients.
-    is_background: bool,
+    is_background_peer: bool,
 }
 
 /// Errors that end a session.
@@ -106,9 +106,9 @@ enum SessionError {
 }
 
 impl Session {
-    /// `is_background` is set if the peer is a repairing node.
+    /// `is_background_peer` is set if the peer is a repairing node.
     pub(super) fn new(
-        node_state: Arc<NodeState>,
+        node_state: Arc<SharedNodeState>,
         connection: Connection,
         reservation: SlotReservation,
         is_background: bool,
@@ -122,16 +122,16 @@ impl Session {
             pool: connection.pool().clone(),
             connection,
             _reservation: reservation,
-            slots: Vec::new(),
+            staging_slot_grants: Vec::new(),
             response_tx,
             response_rx,
             waiting_fetches: VecDeque::new(),
-            pending_lease: None,
+            pending_buffer_lease: None,
             fetches_in_flight: Arc::default(),
             listings_in_flight: 0,
             pending_verify_requests: HashMap::new(),
             deferred_completions: VecDeque::new(),
-            is_background,
+            is_background_peer: is_background,
         }
     }
 
@@ -183,7 +183,7 @@ impl Session {
                     Received::Immediate { value, bytes } => self.on_record(value, bytes).await?,
                     Received::Message(message) => self.on_message(&message).await?,
                 },
-                memory = wait_for_lease(&mut self.pending_lease) => self.on_memory_leased(memory).await?,
+                memory = wait_for_lease(&mut self.pending_buffer_lease) => self.on_memory_leased(memory).await?,
                 () = wait_for_stop(stop_receiver) => return Ok(()),
             }
         }
@@ -193,9 +193,14 @@ impl Session {
     async fn grant_slots(&mut self, slot_buffers: Vec<Buffer>) -> Result<(), SessionError> {
         for buffer in slot_buffers {
             let grant = self.grant_slot(buffer)?;
-            self.slots.push(Some(grant));
+            self.staging_slot_grants.push(Some(grant));
         }
-        let slots = self.slots.iter().flatten().map(Grant::remote).collect();
+        let slots = self
+            .staging_slot_grants
+            .iter()
+            .flatten()
+            .map(Grant::remote)
+            .collect();
         self.send(&FromNode::Slots {
             slots,
             epoch: self.node_state.epoch_check.epoch(),
@@ -221,7 +226,7 @@ impl Session {
         let slot_index = u16::try_from(immediate)
             .map_err(|_| SessionError::Protocol("the staging slot number is out of range"))?;
         let grant = self
-            .slots
+            .staging_slot_grants
             .get_mut(usize::from(slot_index))
             .and_then(Option::take);
         let grant = grant.ok_or(SessionError::Protocol(
@@ -234,7 +239,7 @@ impl Session {
         };
         let (disk_id, sender_epoch) = (record.header().disk, record.header().epoch);
         let Some(store) = self.node_state.disk(disk_id) else {
-            let error = self.node_state.epoch_check.refine_error(
+            let error = self.node_state.epoch_check.to_stale_epoch_if_outdated(
                 self.node_state.unavailable_error(disk_id),
                 disk_id,
                 sender_epoch,
@@ -257,7 +262,7 @@ impl Session {
             record,
             Box::new(move |outcome| {
                 pending_response.send(StorageResponse::Stored {
-                    slot: slot_index,
+                    staging_slot: slot_index,
                     outcome,
                 });
             }),
@@ -268,7 +273,7 @@ impl Session {
     async fn on_response(&mut self, response: StorageResponse) -> Result<(), SessionError> {
         match response {
             StorageResponse::Stored {
-                slot,
+                staging_slot: slot,
                 outcome: StoreOutcome { memory, result },
             } => self.on_stored(slot, memory, result).await,
             StorageResponse::Fetched { fetch, result } => self.on_fetched(fetch, result).await,
@@ -316,7 +321,7 @@ impl Session {
     ) -> Result<(), SessionError> {
         let grant = self.grant_slot(memory)?;
         let next_remote = grant.remote();
-        if let Some(entry) = self.slots.get_mut(usize::from(slot_index)) {
+        if let Some(entry) = self.staging_slot_grants.get_mut(usize::from(slot_index)) {
             *entry = Some(grant);
         }
         self.send(&FromNode::Stored {
@@ -415,7 +420,10 @@ impl Session {
                 self.deliveries.start(request, delivery).await;
                 Ok(())
             }
-            ToNode::StartWrite { request, prepared } => {
+            ToNode::StartWrite {
+                request,
+                deliver_request_id: prepared,
+            } => {
                 self.deliveries.start_write(request, prepared).await;
                 Ok(())
             }
@@ -450,7 +458,7 @@ impl Session {
                 let error = match self.node_state.disk(disk_id) {
                     Some(store) if self.listings_in_flight < PENDING_PAGES_MAX => {
                         self.listings_in_flight += 1;
-                        list_page(store, after, limit, request, self.new_pending_response());
+                        spawn_list_page(store, after, limit, request, self.new_pending_response());
                         return Ok(());
                     }
                     Some(_) => ShardError::Overloaded,
@@ -490,7 +498,7 @@ impl Session {
             Some(memory) => self.start_read(fetch, memory),
             None => {
                 self.waiting_fetches.push_back(fetch);
-                self.request_memory();
+                self.lease_buffer_for_next_fetch();
             }
         }
         Ok(())
@@ -498,11 +506,13 @@ impl Session {
 
     /// Starts allocating a buffer for the first waiting fetch, unless an allocation is already
     /// pending.
-    fn request_memory(&mut self) {
-        if let (None, Some(first_fetch)) = (&self.pending_lease, self.waiting_fetches.front()) {
+    fn lease_buffer_for_next_fetch(&mut self) {
+        if let (None, Some(first_fetch)) =
+            (&self.pending_buffer_lease, self.waiting_fetches.front())
+        {
             self.deferred_completions.clear();
             let (pool, bytes) = (self.pool.clone(), buffer_bytes(first_fetch));
-            self.pending_lease = Some(Box::pin(async move { pool.lease(bytes).await }));
+            self.pending_buffer_lease = Some(Box::pin(async move { pool.lease(bytes).await }));
         }
     }
 
@@ -510,11 +520,11 @@ impl Session {
         &mut self,
         lease_result: Result<Buffer, LeaseError>,
     ) -> Result<(), SessionError> {
-        self.pending_lease = None;
+        self.pending_buffer_lease = None;
         let Some(fetch) = self.waiting_fetches.pop_front() else {
             return Ok(());
         };
-        self.request_memory();
+        self.lease_buffer_for_next_fetch();
         match lease_result {
             Ok(memory) => {
                 self.start_read(fetch, memory);
@@ -541,7 +551,7 @@ impl Session {
         let on_done = move |result: Result<FetchedBlocks<Buffer>, (Buffer, ShardError)>| {
             let result = result
                 .map_err(|(_, error)| error)
-                .and_then(|fetched| ShardWrite::new(fetch.request_id, fetch.destination, fetched));
+                .and_then(|fetched| FetchReply::new(fetch.request_id, fetch.destination, fetched));
             // Sending from the reader thread avoids waking the session's task. If the send queue is
             // full or the connection has failed, pass the result to that task instead.
             if can_reader_thread_post
@@ -555,7 +565,7 @@ impl Session {
         };
         let options = ReadOptions {
             skip_verification: fetch.skip_verification,
-            is_background: self.is_background,
+            is_background: self.is_background_peer,
         };
         store.fetch_with(options, range, memory, Box::new(on_done));
     }
@@ -563,7 +573,7 @@ impl Session {
     async fn on_fetched(
         &mut self,
         fetch: FetchRequest,
-        result: Result<ShardWrite, ShardError>,
+        result: Result<FetchReply, ShardError>,
     ) -> Result<(), SessionError> {
         self.fetches_in_flight.fetch_sub(1, Ordering::Relaxed);
         match result {
@@ -579,7 +589,7 @@ impl Session {
         destination: Remote,
         fetched: FetchedBlocks<Buffer>,
     ) -> Result<(), SessionError> {
-        match ShardWrite::new(request, destination, fetched) {
+        match FetchReply::new(request, destination, fetched) {
             Ok(write) => self.post_shard(write).await,
             Err(error) => {
                 let result = Err(error);
@@ -588,7 +598,7 @@ impl Session {
         }
     }
 
-    async fn post_shard(&mut self, write: ShardWrite) -> Result<(), SessionError> {
+    async fn post_shard(&mut self, write: FetchReply) -> Result<(), SessionError> {
         let bytes = write.bytes();
         let completion = write.post(&self.connection).await?;
         if bytes <= DEFERRED_FETCH_BYTES_MAX {
@@ -605,7 +615,7 @@ impl Session {
         let refine_error = |epoch| {
             self.node_state
                 .epoch_check
-                .refine_error(error, fetch.shard.disk, epoch)
+                .to_stale_epoch_if_outdated(error, fetch.shard.disk, epoch)
         };
         let result = Err(fetch.epoch.map_or(error, refine_error));
         self.send(&FromNode::Fetched {
@@ -649,7 +659,7 @@ impl Session {
                 ..
             } = *shard;
             let on_done = move |result| {
-                if let Err(error @ (ShardError::Damaged | ShardError::Disk)) = result {
+                if let Err(error @ (ShardError::Damaged | ShardError::DiskIo)) = result {
                     tracing::warn!(
                         %target_id,
                         %stripe,

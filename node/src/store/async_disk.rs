@@ -46,7 +46,7 @@ impl<M: RecordMemory> DiskStore<M> {
             record,
             Box::new(|StoreOutcome { result, .. }| drop(sender.send(result))),
         );
-        receiver.await.unwrap_or(Err(ShardError::DiskOut))
+        receiver.await.unwrap_or(Err(ShardError::DiskOutOfService))
     }
 
     /// Calls [`Self::fetch_with`] and waits for the blocks.
@@ -61,7 +61,7 @@ impl<M: RecordMemory> DiskStore<M> {
             drop(sender.send(result.map_err(|(_, error)| error)));
         };
         self.fetch_with(options, range, memory, Box::new(send_result));
-        receiver.await.unwrap_or(Err(ShardError::DiskOut))
+        receiver.await.unwrap_or(Err(ShardError::DiskOutOfService))
     }
 
     /// Calls [`Self::verify`] and waits for the result.
@@ -73,14 +73,14 @@ impl<M: RecordMemory> DiskStore<M> {
                 let _ = sender.send(result);
             }),
         );
-        receiver.await.unwrap_or(Err(ShardError::DiskOut))
+        receiver.await.unwrap_or(Err(ShardError::DiskOutOfService))
     }
 
     /// Calls [`Self::delete`] and waits until the tombstones are durable.
     pub async fn delete_async(&self, keys: Vec<ShardKey>) -> Result<Durable, ShardError> {
         let (sender, receiver) = oneshot::channel();
         self.delete(keys, Box::new(|result| drop(sender.send(result))));
-        receiver.await.unwrap_or(Err(ShardError::DiskOut))
+        receiver.await.unwrap_or(Err(ShardError::DiskOutOfService))
     }
 
     /// Runs `operation`, which may block on disk I/O, in tokio's blocking thread pool.
@@ -91,7 +91,7 @@ impl<M: RecordMemory> DiskStore<M> {
         let store = Arc::clone(self);
         tokio::task::spawn_blocking(move || operation(&store)).await.map_err(|error| {
             tracing::error!(target_id = %self.id(), %error, "a blocking disk operation panicked");
-            ShardError::DiskOut
+            ShardError::DiskOutOfService
         })
     }
 }

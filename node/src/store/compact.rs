@@ -14,11 +14,11 @@
 
 mod backfill;
 
-use super::appender::{AppendJob, MoveBatch, MovedRecord};
+use super::appender::{AppendJob, MoveBatch, RecordToMove};
 use super::index::IndexRow;
 use super::queue::Queue;
-use super::record::{RecordMemory, ShardKey, TOMBSTONES_MAX, Tombstone, VerifiedRecord};
-use super::release::RELEASE_DELAY;
+use super::record::{RecordMemory, ShardKey, TOMBSTONES_PER_RECORD_MAX, Tombstone, VerifiedRecord};
+use super::release::TRUNCATE_DELAY;
 use super::scan::{Entry, SegmentScanner};
 use super::segment::{FIRST_RECORD_OFFSET, SegmentHeader};
 use super::shared::Shared;
@@ -109,7 +109,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
     }
 
     /// Asks the appender for a checkpoint if dead segments have been waiting for one for
-    /// `RELEASE_DELAY`. An idle disk would otherwise never return their space to the file system.
+    /// `TRUNCATE_DELAY`. An idle disk would otherwise never return their space to the file system.
     fn request_overdue_checkpoint(&mut self) {
         if !self.shared.space.lock().awaits_checkpoint() {
             self.awaits_checkpoint_since = None;
@@ -118,7 +118,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         let waiting_since = self
             .awaits_checkpoint_since
             .get_or_insert_with(Instant::now);
-        if waiting_since.elapsed() >= RELEASE_DELAY.scaled() {
+        if waiting_since.elapsed() >= TRUNCATE_DELAY.scaled() {
             self.awaits_checkpoint_since = None;
             // An empty `MoveBatch` makes the appender start a checkpoint. If the queue is full, the
             // disk is busy, and takes checkpoints anyway.
@@ -146,7 +146,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         let state = self.shared.space.lock();
         self.shared.space.publish_dead_bytes(&state);
         self.incomplete_attempts
-            .retain(|generation, _| state.live_generations.contains(generation));
+            .retain(|generation, _| state.current_generations.contains(generation));
         let should_retry = |generation, live_records| {
             let is_retry_due = |attempt: &IncompleteAttempt| {
                 live_records < attempt.live_records || state.next_order > attempt.retry_after_order
@@ -166,15 +166,17 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         let usable_bytes = self.shared.space.segment_bytes - FIRST_RECORD_OFFSET;
         // If the needed tombstones alone would fill more than half a segment, skip compaction until
         // some become obsolete.
-        if tombstones.len().div_ceil(TOMBSTONES_MAX) * BLOCK_BYTES <= usable_bytes as usize / 2 {
+        if tombstones.len().div_ceil(TOMBSTONES_PER_RECORD_MAX) * BLOCK_BYTES
+            <= usable_bytes as usize / 2
+        {
             let victim_tombstone_ids: HashSet<(u64, u64)> =
                 tombstones.iter().map(tombstone_id).collect();
             {
                 let state = self.shared.space.lock();
                 tombstones.extend(
-                    self.pending_tombstones
-                        .drain(..)
-                        .filter(|tombstone| state.live_generations.contains(&tombstone.generation)),
+                    self.pending_tombstones.drain(..).filter(|tombstone| {
+                        state.current_generations.contains(&tombstone.generation)
+                    }),
                 );
             }
             let move_result = self.evacuate_segment(header, records, &mut tombstones);
@@ -224,7 +226,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
                     .records
                     .extend(self.read_record(header, key, row));
             }
-            if tombstones.len() >= TOMBSTONES_MAX {
+            if tombstones.len() >= TOMBSTONES_PER_RECORD_MAX {
                 move_batch.tombstones.clone_from(tombstones);
             }
             let batch_has_tombstones = !move_batch.tombstones.is_empty();
@@ -254,16 +256,16 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
 
     /// Scans a segment's record headers for live records and needed tombstones.
     fn scan_segment(&mut self, header: &SegmentHeader) -> Result<LiveContents, ShardError> {
-        let live_generations = self.shared.space.lock().live_generations.clone();
+        let live_generations = self.shared.space.lock().current_generations.clone();
         let (file, generation) = self
             .shared
             .open_segment(header.number)
-            .map_err(|_| ShardError::Disk)?;
+            .map_err(|_| ShardError::DiskIo)?;
         let file_bytes = self
             .shared
             .disk
             .length(&file)
-            .map_err(|_| ShardError::Disk)?;
+            .map_err(|_| ShardError::DiskIo)?;
         if generation != header.generation_id {
             return Err(ShardError::NotFound);
         }
@@ -277,7 +279,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             false,
         );
         while let Some(record) = scanner.next_record() {
-            match record.entry {
+            match record.content {
                 Entry::Shard(shard_header) => {
                     let key = ShardKey::from(&shard_header);
                     let row = self.shared.find_copy(&key)?;
@@ -310,7 +312,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         header: &SegmentHeader,
         key: ShardKey,
         row: IndexRow,
-    ) -> Option<MovedRecord> {
+    ) -> Option<RecordToMove> {
         let record_len = record_bytes(row.payload_bytes as usize);
         let (file, _) = self.shared.open_segment(header.number).ok()?;
         let mut record_buffer = AlignedBuffer::zeroed(record_len);
@@ -328,7 +330,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             );
         }
         match read_result.map(|()| VerifiedRecord::verify(record_buffer, record_len)) {
-            Ok(Ok(record)) if record.key() == key => Some(MovedRecord { row, record }),
+            Ok(Ok(record)) if record.key() == key => Some(RecordToMove { row, record }),
             _ if self.shared.locate(&key) == Ok(row) => {
                 self.shared.index.mark_damaged(key);
                 None
@@ -345,7 +347,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         self.queue
             .push(AppendJob::Move(move_batch, sender))
             .map_err(|_| ShardError::Overloaded)?;
-        receiver.recv().map_err(|_| ShardError::DiskOut)?
+        receiver.recv().map_err(|_| ShardError::DiskOutOfService)?
     }
 
     fn throttle(&self, moved_bytes: u64) {

@@ -7,7 +7,9 @@
 //! write bad data with a valid checksum.
 
 use super::index::{Checkpoint, IndexRow, SegmentSummary};
-use super::record::{TOMBSTONES_MAX, VerifiedRecord, decode_tombstones, encode_tombstones};
+use super::record::{
+    TOMBSTONES_PER_RECORD_MAX, VerifiedRecord, decode_tombstones, encode_tombstones,
+};
 use super::scan::{Entry, ScannedRecord, SegmentScanner};
 use super::segment::{FIRST_RECORD_OFFSET, SegmentHeader, file_name, parse_segment_number};
 use super::superblock::Superblock;
@@ -15,7 +17,9 @@ use crate::disk::{BLOCK_BYTES, Disk, FaultyDisk};
 use std::path::Path;
 use tenfour_erasure::crc64;
 use tenfour_types::limits::CRC_BLOCK_BYTES;
-use tenfour_types::record::{STAMP_BYTES, ShardHeader, TABLE_OFFSET, header_bytes, shard_digest};
+use tenfour_types::record::{
+    STAMP_BYTES, ShardHeader, TABLE_OFFSET, payload_offset_bytes, shard_digest,
+};
 
 /// The generation id of the segment that `scan` builds. The scanner accepts only records whose
 /// stamps carry this id.
@@ -109,16 +113,16 @@ pub fn record(bytes: &[u8]) -> bool {
 }
 
 fn assert_header_round_trips(header: &ShardHeader, bytes: &[u8]) {
-    let Ok(block_crcs) = header.read_table(bytes) else {
+    let Ok(block_crcs) = header.read_block_crcs(bytes) else {
         return;
     };
-    let mut reencoded_header = vec![0; header_bytes(header.payload_bytes as usize)];
+    let mut reencoded_header = vec![0; payload_offset_bytes(header.payload_bytes as usize)];
     assert!(header.write(&block_crcs, crc64, &mut reencoded_header));
     assert_eq!(
         ShardHeader::read(&reencoded_header, crc64).as_ref(),
         Ok(header)
     );
-    assert_eq!(header.read_table(&reencoded_header), Ok(block_crcs));
+    assert_eq!(header.read_block_crcs(&reencoded_header), Ok(block_crcs));
 }
 
 /// Fuzzes the segment scanner. The input supplies the first bytes of each block. The segment is
@@ -135,18 +139,22 @@ pub fn scan(bytes: &[u8]) -> bool {
         }
         segment_contents
     };
-    let record_counts =
-        [None, Some(DigestSource::Table), Some(DigestSource::Payload)].map(|digest_source| {
-            let segment_contents = build_segment_contents(digest_source);
-            let records = scan_and_check(&segment_contents, true);
-            // Without payload verification, the scanner reports no record as torn.
-            assert!(
-                scan_and_check(&segment_contents, false)
-                    .iter()
-                    .all(|record| !matches!(record.entry, Entry::Torn(_)))
-            );
-            records.len()
-        });
+    let record_counts = [
+        None,
+        Some(DigestSource::ChecksumTable),
+        Some(DigestSource::Payload),
+    ]
+    .map(|digest_source| {
+        let segment_contents = build_segment_contents(digest_source);
+        let records = scan_and_check(&segment_contents, true);
+        // Without payload verification, the scanner reports no record as torn.
+        assert!(
+            scan_and_check(&segment_contents, false)
+                .iter()
+                .all(|record| !matches!(record.content, Entry::Torn(_)))
+        );
+        records.len()
+    });
     record_counts != [0; 3]
 }
 
@@ -185,7 +193,7 @@ fn scan_and_check(contents: &[u8], verify_payloads: bool) -> Vec<ScannedRecord> 
                 && scanned_record.offset % BLOCK_BYTES as u32 == 0,
             "a scanned record overlaps the previous one or is not block-aligned"
         );
-        let is_torn = matches!(scanned_record.entry, Entry::Torn(_));
+        let is_torn = matches!(scanned_record.content, Entry::Torn(_));
         previous_end = scanned_record.offset
             + if is_torn {
                 BLOCK_BYTES as u32
@@ -217,9 +225,9 @@ fn check_entry(scanned_record: &ScannedRecord, segment_contents: &[u8], verify_p
     let record = segment_contents
         .get(record_start..record_start + scanned_record.record_bytes as usize)
         .unwrap_or_default();
-    match &scanned_record.entry {
+    match &scanned_record.content {
         Entry::Tombstones(tombstones) => {
-            assert!(tombstones.len() <= TOMBSTONES_MAX);
+            assert!(tombstones.len() <= TOMBSTONES_PER_RECORD_MAX);
             assert_eq!(
                 decode_tombstones(&encode_tombstones(tombstones)).as_ref(),
                 Some(tombstones)
@@ -255,7 +263,7 @@ fn with_valid_block_crcs(bytes: &[u8], block_offsets: &[usize]) -> Vec<u8> {
 /// checksums, or its payload.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum DigestSource {
-    Table,
+    ChecksumTable,
     Payload,
 }
 
@@ -276,7 +284,7 @@ fn with_valid_checksums(bytes: &[u8], digest_source: DigestSource) -> Vec<u8> {
     } else if let Ok(header) = ShardHeader::read(&record, crc64) {
         let (payload_bytes, payload_offset) = (
             header.payload_bytes as usize,
-            header_bytes(header.payload_bytes as usize),
+            payload_offset_bytes(header.payload_bytes as usize),
         );
         let payload = record
             .get(payload_offset..payload_offset + payload_bytes)
@@ -322,7 +330,7 @@ mod replay;
 
 #[cfg(test)]
 mod tests {
-    use super::super::index::{Gap, LiveStats, Position};
+    use super::super::index::{LiveStats, LogPosition, UnindexedRange};
     use super::super::record::{ShardKey, Tombstone};
     use super::replay::replay;
     use super::*;
@@ -341,7 +349,7 @@ mod tests {
     }
 
     /// Builds a shard record of the minimum size, with a payload filled with `fill_byte`.
-    fn shard(index: usize, fill_byte: u8, sequence: u64) -> Vec<u8> {
+    fn shard_record(index: usize, fill_byte: u8, sequence: u64) -> Vec<u8> {
         let payload = vec![fill_byte; SHARD_BYTES_MIN];
         let checksums = tenfour_erasure::block_sums(&payload);
         let (index, payload_bytes) = (ShardIndex::new(index).unwrap(), SHARD_BYTES_MIN as u32);
@@ -354,7 +362,7 @@ mod tests {
             disk: DiskId(7),
             digest,
         };
-        let mut record = vec![0; header_bytes(SHARD_BYTES_MIN)];
+        let mut record = vec![0; payload_offset_bytes(SHARD_BYTES_MIN)];
         assert!(header.write(&checksums, crc64, &mut record));
         record.extend(payload);
         with_stamp(record, sequence)
@@ -432,7 +440,7 @@ mod tests {
             payload_bytes: 3904,
             sequence: 77,
         };
-        let position = Position {
+        let position = LogPosition {
             order: 4,
             offset: 8192,
             next_sequence: 78,
@@ -447,7 +455,7 @@ mod tests {
             .to_bytes()
         };
         let live_stats = LiveStats {
-            order: 4,
+            generation_order: 4,
             records: 5,
             bytes: 6,
         };
@@ -456,7 +464,7 @@ mod tests {
                 segment: 5,
                 live_stats,
                 header,
-                tombstoned_generations: vec![SEGMENT_GENERATION, 3],
+                generations_referenced_by_tombstones: vec![SEGMENT_GENERATION, 3],
             }
             .to_bytes()
         };
@@ -468,7 +476,7 @@ mod tests {
                 "position-with-gap",
                 encode_checkpoint(
                     Some(7),
-                    Some(Gap {
+                    Some(UnindexedRange {
                         first_order: 1,
                         last_order: 3,
                         end_offset: 8192,
@@ -483,7 +491,10 @@ mod tests {
 
     #[test]
     fn only_intact_records_verify() {
-        let seeds = [("first", shard(0, 0, 3)), ("last", shard(13, 7, u64::MAX))];
+        let seeds = [
+            ("first", shard_record(0, 0, 3)),
+            ("last", shard_record(13, 7, u64::MAX)),
+        ];
         replay("node_record", record, &seeds);
         assert!(
             !record(&tombstone_record(2, 3)),
@@ -502,15 +513,19 @@ mod tests {
         };
         // End each input with an extra record, because the last block lies beyond the segment's end
         // and is not scanned.
-        let (empty_block, last_record) = (vec![0; BLOCK_BYTES], shard(1, 0, 90));
-        let two_shards = [shard(0, 0, 3), shard(13, 0, 4), last_record.clone()];
+        let (empty_block, last_record) = (vec![0; BLOCK_BYTES], shard_record(1, 0, 90));
+        let two_shards = [
+            shard_record(0, 0, 3),
+            shard_record(13, 0, 4),
+            last_record.clone(),
+        ];
         let mixed_records = [
-            shard(0, 0, 3),
+            shard_record(0, 0, 3),
             empty_block,
             tombstone_record(1, 5),
-            shard(2, 9, 6),
-            shard(3, 0, 5),
-            shard(4, 0, 7),
+            shard_record(2, 9, 6),
+            shard_record(3, 0, 5),
+            shard_record(4, 0, 7),
             last_record,
         ];
         let seeds = [

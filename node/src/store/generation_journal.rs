@@ -144,7 +144,7 @@ fn ring_position(order: u64) -> usize {
 }
 
 /// Returns false only if the journal file is known not to exist.
-pub(super) fn exists<D: Disk>(disk: &D) -> bool {
+pub(super) fn may_exist<D: Disk>(disk: &D) -> bool {
     !disk
         .identity(FILE_NAME)
         .is_err_and(|error| error.kind() == ErrorKind::NotFound)
@@ -152,7 +152,7 @@ pub(super) fn exists<D: Disk>(disk: &D) -> bool {
 
 /// Durably removes the journal, so that generations may start without being recorded.
 fn remove<D: Disk>(disk: &D) -> io::Result<()> {
-    if exists(disk) {
+    if may_exist(disk) {
         disk.remove(FILE_NAME)?;
     }
     disk.flush_dir()
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn one_intact_copy_is_required_and_sufficient() {
+    fn journal_is_readable_if_either_copy_is_intact() {
         let dir = tempfile::tempdir().unwrap();
         let disk = FaultyDisk::new(dir.path());
         let mut engine = disk.engine().unwrap();
@@ -328,6 +328,6 @@ mod tests {
         });
         assert!(GenerationJournal::open(&disk, &mut engine, &header(9)).is_err());
         let disk = disk.after_power_cut(0, dir.path());
-        assert!(!exists(&disk));
+        assert!(!may_exist(&disk));
     }
 }

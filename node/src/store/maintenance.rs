@@ -128,7 +128,7 @@ impl<D: Disk> Maintenance<D> {
         let space = &self.shared.space;
         let mut state = space.lock();
         loop {
-            state.withdraw_unwritten_space();
+            state.mark_unzeroed_space_not_ready();
             let zero_ahead_bytes = state.zero_ahead_bytes();
             let urgent_task = next_zeroing_task(&state.active_head, zero_ahead_bytes / 2);
             let is_index_broken = self.shared.index.is_broken();
@@ -312,7 +312,7 @@ impl<D: Disk> Maintenance<D> {
             Err(error) => return Err(error),
         };
         let mut state = self.shared.space.lock();
-        state.has_unwritten_space |= is_allocated_unwritten;
+        state.has_unzeroed_space |= is_allocated_unwritten;
         let State {
             active_head,
             next_head,
@@ -324,8 +324,8 @@ impl<D: Disk> Maintenance<D> {
             .filter(|head| head.segment_number == segment_number)
         {
             match zeroed_end_result {
-                Ok(end_offset) => head.zeroed_end = head.zeroed_end.max(end_offset),
-                Err(()) => head.limit_offset = head.zeroed_end,
+                Ok(end_offset) => head.ready_end_offset = head.ready_end_offset.max(end_offset),
+                Err(()) => head.limit_offset = head.ready_end_offset,
             }
         }
         self.shared.space.space_ready.notify_all();
@@ -337,7 +337,7 @@ impl<D: Disk> Maintenance<D> {
     /// removes.
     fn prepare_next_segment(&mut self) -> io::Result<()> {
         let shared = Arc::clone(&self.shared);
-        shared.update_file_capacity()?;
+        shared.update_creatable_files()?;
         self.open_journal()?;
         let (
             recycled_number,
@@ -352,7 +352,7 @@ impl<D: Disk> Maintenance<D> {
             let spare_segment_count = if may_use_spare_segments {
                 0
             } else {
-                shared.space.spare_segments()
+                shared.space.spare_segment_count()
             };
             let recyclable_segments = state.recyclable_segments();
             let free_segment_count =
@@ -364,7 +364,7 @@ impl<D: Disk> Maintenance<D> {
                 return Ok(());
             }
             // Prefer a segment whose blocks have not been returned to the file system.
-            let is_released = |number: &u32| state.released_segments.contains(number);
+            let is_released = |number: &u32| state.truncated_segments.contains(number);
             let recycled_number = recyclable_segments.iter().copied().min_by_key(is_released);
             let unused_number = (0..)
                 .find(|number| !state.segments.contains_key(number))
@@ -433,11 +433,11 @@ impl<D: Disk> Maintenance<D> {
             return Ok(());
         };
         let can_create = is_journal_needed && self.shared.has_space_for_index();
-        if !can_create && !generation_journal::exists(disk) {
+        if !can_create && !generation_journal::may_exist(disk) {
             return Ok(());
         }
         match GenerationJournal::open(disk, &mut self.engine, &newest_header) {
-            Err(error) if is_no_space(&error) && !generation_journal::exists(disk) => Ok(()),
+            Err(error) if is_no_space(&error) && !generation_journal::may_exist(disk) => Ok(()),
             result => result.map(|journal| self.journal = Some(journal)),
         }
     }
@@ -461,7 +461,7 @@ impl<D: Disk> Maintenance<D> {
             segment_number: header.number,
             file: Arc::new(file),
             end_offset: start_offset,
-            zeroed_end: start_offset,
+            ready_end_offset: start_offset,
             limit_offset,
         })
     }
@@ -477,7 +477,7 @@ impl<D: Disk> Maintenance<D> {
             segment_number: header.number,
             file,
             end_offset: FIRST_RECORD_OFFSET,
-            zeroed_end,
+            ready_end_offset: zeroed_end,
             limit_offset: header.segment_bytes,
         })
     }
@@ -491,9 +491,9 @@ impl<D: Disk> Maintenance<D> {
         free_segment_count: u64,
     ) {
         let mut state = self.shared.space.lock();
-        let was_released = state.released_segments.remove(&header.number);
+        let was_released = state.truncated_segments.remove(&header.number);
         let needs_new_space = !state.start_generation(header) || was_released;
-        state.creatable_files -= u64::from(needs_new_space).min(state.creatable_files);
+        state.creatable_file_count -= u64::from(needs_new_space).min(state.creatable_file_count);
         state.cache_file(header.number, Arc::clone(&head.file));
         state.next_head = Some(head);
         state.free_segment_count = free_segment_count;
@@ -522,7 +522,7 @@ impl<D: Disk> Maintenance<D> {
                  segment headers"
             );
         }
-        let is_written = has_space && self.write_index(&frozen_rows);
+        let is_written = has_space && self.try_write_index(&frozen_rows);
         let mut state = self.shared.space.lock();
         if is_written {
             (state.checkpointed_order, state.checkpointed_gap) =
@@ -537,7 +537,7 @@ impl<D: Disk> Maintenance<D> {
 
     /// Writes the rows to fjall, and returns whether that succeeded. If the previous write failed,
     /// reopens the index first, because fjall does not recover from errors such as a full disk.
-    fn write_index(&mut self, frozen_rows: &FrozenRows) -> bool {
+    fn try_write_index(&mut self, frozen_rows: &FrozenRows) -> bool {
         let index = &self.shared.index;
         let reopen_result = if self.index_failing_since.is_some() {
             index.reopen()
@@ -550,7 +550,7 @@ impl<D: Disk> Maintenance<D> {
         };
         if self
             .index_failing_since
-            .is_some_and(|failing_since| !is_transient(&error, failing_since.elapsed()))
+            .is_some_and(|failing_since| !is_index_error_transient(&error, failing_since.elapsed()))
         {
             self.shared.mark_index_broken(&error);
             return false;
@@ -570,7 +570,7 @@ impl<D: Disk> Maintenance<D> {
 /// Returns whether an index that still fails after being reopened may yet recover. fjall hides the
 /// errors of its background threads, so a failure without a cause may be only a temporary lack of
 /// file descriptors.
-fn is_transient(error: &fjall::Error, failure_duration: Duration) -> bool {
+fn is_index_error_transient(error: &fjall::Error, failure_duration: Duration) -> bool {
     let is_unexplained = matches!(error, fjall::Error::Poisoned | fjall::Error::Locked);
     is_out_of_descriptors(error) || (is_unexplained && failure_duration < INDEX_RECOVERY_TIMEOUT)
 }
@@ -584,17 +584,17 @@ fn next_zeroing_task<F>(head: &Option<WriteHead<F>>, ahead_bytes: u32) -> Option
         .end_offset
         .saturating_add(ahead_bytes)
         .min(head.limit_offset);
-    if head.zeroed_end >= target_offset {
+    if head.ready_end_offset >= target_offset {
         return None;
     }
     let max_step_bytes = ZERO_STEP_BYTES_MIN.max(ahead_bytes / 4);
     let step_bytes = head
-        .zeroed_end
+        .ready_end_offset
         .saturating_sub(head.end_offset)
         .clamp(ZERO_STEP_BYTES_MIN, max_step_bytes);
     let (start_offset, end_offset) = (
-        head.zeroed_end,
-        head.zeroed_end
+        head.ready_end_offset,
+        head.ready_end_offset
             .saturating_add(step_bytes)
             .min(head.limit_offset),
     );
@@ -613,11 +613,14 @@ mod tests {
     fn unexplained_index_failure_is_retried_for_a_minute() {
         let (short_duration, long_duration) = (Duration::from_secs(2), Duration::from_secs(61));
         let emfile_error = fjall::Error::Io(io::Error::from_raw_os_error(libc::EMFILE));
-        assert!(is_transient(&emfile_error, long_duration));
+        assert!(is_index_error_transient(&emfile_error, long_duration));
         assert!(
-            is_transient(&fjall::Error::Poisoned, short_duration)
-                && !is_transient(&fjall::Error::Poisoned, long_duration)
+            is_index_error_transient(&fjall::Error::Poisoned, short_duration)
+                && !is_index_error_transient(&fjall::Error::Poisoned, long_duration)
         );
-        assert!(!is_transient(&fjall::Error::Unrecoverable, short_duration));
+        assert!(!is_index_error_transient(
+            &fjall::Error::Unrecoverable,
+            short_duration
+        ));
     }
 }

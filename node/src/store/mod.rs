@@ -43,7 +43,7 @@ mod view;
 
 pub use appender::commit::{DeleteCallback, Durable, StoreCallback, StoreOutcome};
 pub use errors::OpenError;
-pub use index::{Page, StoredCopy};
+pub use index::{CopyPage, StoredCopy};
 pub use metadata_incarnation::MetadataIncarnation;
 pub use offline::OfflineDiskStore;
 pub use progress::Progress;
@@ -51,7 +51,7 @@ pub use reader::{FetchCallback, FetchRange, FetchedBlocks, VerifyCallback, fetch
 pub use record::{RecordMemory, ShardKey, VerifiedRecord};
 pub use segment::{FIRST_RECORD_OFFSET, SegmentHeader, file_name};
 pub use shared::OnPoison;
-pub use superblock::{SUPERBLOCK, Superblock, read_superblock_in};
+pub use superblock::{SUPERBLOCK_FILE_NAME, Superblock, read_superblock_in};
 pub(crate) use topology::TOPOLOGY_BYTES_MAX;
 pub use topology::read_topology_in;
 
@@ -299,10 +299,10 @@ impl<M: RecordMemory> DiskStore<M> {
             append_queue
                 .drain()
                 .into_iter()
-                .for_each(|job| job.reject(ShardError::DiskOut));
+                .for_each(|job| job.reject(ShardError::DiskOutOfService));
             read_queues
                 .drain()
-                .for_each(|job| job.reject(ShardError::DiskOut));
+                .for_each(|job| job.reject(ShardError::DiskOutOfService));
         }
     }
 
@@ -317,7 +317,7 @@ impl<M: RecordMemory> DiskStore<M> {
             .health()
             .request_count
             .fetch_add(1, Ordering::Relaxed);
-        let rejection = self.store_rejection(record.header().disk);
+        let rejection = self.write_rejection_error(record.header().disk);
         if let Some(error) = rejection {
             return callback(StoreOutcome {
                 memory: record.into_memory(),
@@ -327,7 +327,7 @@ impl<M: RecordMemory> DiskStore<M> {
         let (job, error) = match self.append_queue.push(AppendJob::Store(record, callback)) {
             Ok(()) => return,
             Err(PushError::Full(job)) => (job, ShardError::Overloaded),
-            Err(PushError::Closed(job)) => (job, ShardError::DiskOut),
+            Err(PushError::Closed(job)) => (job, ShardError::DiskOutOfService),
         };
         job.reject(error);
     }
@@ -338,7 +338,7 @@ impl<M: RecordMemory> DiskStore<M> {
         let (job, error) = match self.append_queue.push(AppendJob::Delete(keys, callback)) {
             Ok(()) => return,
             Err(PushError::Full(job)) => (job, ShardError::Overloaded),
-            Err(PushError::Closed(job)) => (job, ShardError::DiskOut),
+            Err(PushError::Closed(job)) => (job, ShardError::DiskOutOfService),
         };
         job.reject(error);
     }
@@ -408,15 +408,15 @@ impl<M: RecordMemory> DiskStore<M> {
     fn reject_read(error: PushError<ReadJob<M>>) {
         match error {
             PushError::Full(job) => job.reject(ShardError::Overloaded),
-            PushError::Closed(job) => job.reject(ShardError::DiskOut),
+            PushError::Closed(job) => job.reject(ShardError::DiskOutOfService),
         }
     }
 
-    fn store_rejection(&self, requested_disk: DiskId) -> Option<ShardError> {
+    fn write_rejection_error(&self, requested_disk: DiskId) -> Option<ShardError> {
         if requested_disk != self.settings.disk_id {
             return Some(ShardError::UnknownDisk);
         }
-        self.is_poisoned().then_some(ShardError::DiskOut)
+        self.is_poisoned().then_some(ShardError::DiskOutOfService)
     }
 }
 
@@ -483,9 +483,9 @@ impl<M> DiskStore<M> {
 
     /// Returns a page of at most `limit` copies with keys greater than `cursor`, in stripe order.
     /// Blocks on disk reads.
-    pub fn copies(&self, cursor: Option<ShardKey>, limit: usize) -> Result<Page, ShardError> {
+    pub fn copies(&self, cursor: Option<ShardKey>, limit: usize) -> Result<CopyPage, ShardError> {
         if self.is_poisoned() {
-            return Err(ShardError::DiskOut);
+            return Err(ShardError::DiskOutOfService);
         }
         self.view.copies(cursor, limit.max(1))
     }

@@ -7,7 +7,7 @@
 //! are verified.
 
 use super::errors::OpenError;
-use super::index::{Index, Page, REBUILD_MESSAGE};
+use super::index::{CopyPage, Index, REBUILD_MESSAGE};
 use super::open::{RecoveredState, recover};
 use super::progress::Progress;
 use super::record::ShardKey;
@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use tenfour_erasure::{crc64, verify_blocks};
 use tenfour_types::ClusterId;
-use tenfour_types::record::{ShardHeader, Stamp, header_bytes, record_bytes};
+use tenfour_types::record::{ShardHeader, Stamp, payload_offset_bytes, record_bytes};
 use tenfour_types::shard_service::ShardError;
 
 /// A disk opened without its node.
@@ -26,7 +26,7 @@ pub struct OfflineDiskStore {
     disk: RealDisk,
     superblock_file: superblock::OpenSuperblock<RealFile>,
     index: Index,
-    segments: BTreeMap<u32, SegmentHeader>,
+    segment_headers_by_number: BTreeMap<u32, SegmentHeader>,
 }
 
 impl OfflineDiskStore {
@@ -67,7 +67,7 @@ impl OfflineDiskStore {
             disk,
             superblock_file,
             index,
-            segments: segment_headers,
+            segment_headers_by_number: segment_headers,
         })
     }
 
@@ -77,7 +77,7 @@ impl OfflineDiskStore {
 
     /// Returns a page of at most `limit` copies with keys greater than `cursor`, in key order.
     /// Blocks on disk I/O.
-    pub fn copies(&self, cursor: Option<ShardKey>, limit: usize) -> Result<Page, fjall::Error> {
+    pub fn copies(&self, cursor: Option<ShardKey>, limit: usize) -> Result<CopyPage, fjall::Error> {
         self.index.page(cursor, limit)
     }
 
@@ -86,9 +86,12 @@ impl OfflineDiskStore {
         let row = self
             .index
             .get(key)
-            .map_err(|_| ShardError::Disk)?
+            .map_err(|_| ShardError::DiskIo)?
             .ok_or(ShardError::NotFound)?;
-        let segment_header = self.segments.get(&row.segment).ok_or(ShardError::Damaged)?;
+        let segment_header = self
+            .segment_headers_by_number
+            .get(&row.segment)
+            .ok_or(ShardError::Damaged)?;
         if row.sequence < segment_header.min_sequence {
             return Err(ShardError::NotFound);
         }
@@ -101,7 +104,7 @@ impl OfflineDiskStore {
                 &mut record,
             )
         });
-        read_result.map_err(|_| ShardError::Disk)?;
+        read_result.map_err(|_| ShardError::DiskIo)?;
         let stamp = Stamp::read(&record, crc64).map_err(|_| ShardError::Damaged)?;
         let header = ShardHeader::read(&record, crc64).map_err(|_| ShardError::Damaged)?;
         let is_expected_record = (stamp.segment, stamp.sequence)
@@ -109,10 +112,10 @@ impl OfflineDiskStore {
             && ShardKey::from(&header) == *key
             && header.disk == self.superblock_file.superblock.disk_id;
         let block_checksums = header
-            .read_table(&record)
+            .read_block_crcs(&record)
             .map_err(|_| ShardError::Damaged)?;
         let (payload_offset, payload_bytes) = (
-            header_bytes(header.payload_bytes as usize),
+            payload_offset_bytes(header.payload_bytes as usize),
             header.payload_bytes as usize,
         );
         let payload = record

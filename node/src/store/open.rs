@@ -65,8 +65,8 @@ pub(super) fn recover<D: Disk>(
     // Read the segment headers before replacing a damaged index, because the disk itself may be
     // failing.
     let segments = load_segments(disk, superblock, index_open_result.as_ref().ok(), progress)?;
-    let index = index_open_result.or_else(|reason| {
-        tracing::warn!(directory = %index_dir.display(), reason = reason.to_string(), "{REBUILD_MESSAGE}");
+    let index = index_open_result.or_else(|rebuild_reason| {
+        tracing::warn!(directory = %index_dir.display(), reason = rebuild_reason.to_string(), "{REBUILD_MESSAGE}");
         Index::create(&index_dir, superblock.generation)
     })?;
     let run_replay = |index| {
@@ -104,7 +104,7 @@ pub(super) fn recover<D: Disk>(
             segment_number,
             file,
             end_offset: offset,
-            zeroed_end: offset,
+            ready_end_offset: offset,
             limit_offset: superblock.segment_bytes,
         });
     }
@@ -135,18 +135,18 @@ fn load_segments<D: Disk>(
         .collect();
     // Sort into creation order, which approximates the physical order on the disk.
     segment_numbers.sort_unstable();
-    let mut trusted_headers = match index {
+    let mut headers_from_checkpoint = match index {
         Some(index) => checkpointed_headers(disk, superblock, index)?,
         None => BTreeMap::new(),
     };
-    trusted_headers.retain(|number, _| segment_numbers.binary_search(number).is_ok());
+    headers_from_checkpoint.retain(|number, _| segment_numbers.binary_search(number).is_ok());
     let segments_to_read: Vec<u32> = segment_numbers
         .iter()
         .copied()
-        .filter(|number| !trusted_headers.contains_key(number))
+        .filter(|number| !headers_from_checkpoint.contains_key(number))
         .collect();
     let mut read_result = read_headers(disk, &mut engine, &segments_to_read, progress);
-    if !trusted_headers.is_empty()
+    if !headers_from_checkpoint.is_empty()
         && !read_result
             .as_ref()
             .is_ok_and(|(_, unreadable_segments)| unreadable_segments.is_empty())
@@ -154,11 +154,11 @@ fn load_segments<D: Disk>(
         // Read all headers, because the few recent ones cannot show whether the whole disk is
         // failing.
         tracing::warn!("failed to read recently written segment headers; reading all headers");
-        trusted_headers.clear();
+        headers_from_checkpoint.clear();
         read_result = read_headers(disk, &mut engine, &segment_numbers, progress);
     }
     let (headers, unreadable_segments) = read_result?;
-    let mut segments: BTreeMap<u32, Segment> = trusted_headers
+    let mut segments: BTreeMap<u32, Segment> = headers_from_checkpoint
         .into_iter()
         .map(|(segment_number, header)| (segment_number, Segment::new(header)))
         .collect();
@@ -208,23 +208,20 @@ fn checkpointed_headers<D: Disk>(
     index: &Index,
 ) -> Result<BTreeMap<u32, SegmentHeader>, OpenError> {
     let load_result = index.load_checkpoint().and_then(|checkpoint| {
-        let checkpoint_segment_sequence =
-            checkpoint.and_then(|checkpoint| checkpoint.headers_below_order);
-        checkpoint_segment_sequence
-            .map(|checkpoint_segment_sequence| {
-                Ok((checkpoint_segment_sequence, index.segment_summaries()?))
-            })
+        let headers_below_order = checkpoint.and_then(|checkpoint| checkpoint.headers_below_order);
+        headers_below_order
+            .map(|headers_below_order| Ok((headers_below_order, index.segment_summaries()?)))
             .transpose()
     });
-    let (checkpoint_segment_sequence, summaries) = match load_result {
+    let (headers_below_order, summaries) = match load_result {
         Ok(Some(checkpoint_data)) => checkpoint_data,
         Err(error) if is_out_of_descriptors(&error) => return Err(error.into()),
         // If the index is unreadable, replay will rebuild it.
         Ok(None) | Err(_) => return Ok(BTreeMap::new()),
     };
     let journal = GenerationJournal::read(disk, superblock.generation)?;
-    let Some(recent_segments) =
-        journal.and_then(|journal| journal.segments_since(checkpoint_segment_sequence))
+    let Some(possibly_reused_segments) =
+        journal.and_then(|journal| journal.segments_since(headers_below_order))
     else {
         tracing::warn!(
             "cannot tell which segments were reused since the last checkpoint; reading all \
@@ -240,7 +237,9 @@ fn checkpointed_headers<D: Disk>(
         .into_iter()
         .filter_map(|(number, summary)| Some((number, summary.header?)));
     let is_trusted = |(number, header): &(u32, SegmentHeader)| {
-        header.number == *number && matches_superblock(header) && !recent_segments.contains(number)
+        header.number == *number
+            && matches_superblock(header)
+            && !possibly_reused_segments.contains(number)
     };
     Ok(headers.filter(is_trusted).collect())
 }
@@ -262,9 +261,9 @@ fn read_headers<D: Disk>(
                 Err(error) => unreadable_segments.push((number, error)),
             }
         }
-        let is_failing = unreadable_segments.len() > UNREADABLE_SEGMENTS_MAX
+        let is_disk_failing = unreadable_segments.len() > UNREADABLE_SEGMENTS_MAX
             || unreadable_segments.len() == segment_numbers.len();
-        if is_failing && let Some((_, error)) = unreadable_segments.pop() {
+        if is_disk_failing && let Some((_, error)) = unreadable_segments.pop() {
             return Err(error.into());
         }
     }

@@ -15,7 +15,7 @@ pub struct Progress {
 
 impl Progress {
     /// Returns `(segments scanned, total segments)`. The total is zero until it is known.
-    pub fn segments(&self) -> (u64, u64) {
+    pub fn segment_counts(&self) -> (u64, u64) {
         (
             self.segments_scanned.load(Ordering::Relaxed),
             self.segments_total.load(Ordering::Relaxed),
@@ -24,7 +24,7 @@ impl Progress {
 
     /// Returns the number of segments left to scan.
     pub fn remaining(&self) -> u64 {
-        let (segments_scanned, total) = self.segments();
+        let (segments_scanned, total) = self.segment_counts();
         total.saturating_sub(segments_scanned)
     }
 
@@ -34,7 +34,7 @@ impl Progress {
     }
 
     /// Cancels the scan, which then fails at its next step.
-    pub fn stop(&self) {
+    pub fn cancel(&self) {
         self.is_cancelled.store(true, Ordering::Relaxed);
     }
 

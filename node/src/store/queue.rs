@@ -24,7 +24,7 @@ const BUSY_WINDOW: Duration = Duration::from_millis(100);
 pub(super) struct Queue<T> {
     state: Mutex<State<T>>,
     job_available: Condvar,
-    capacity: usize,
+    capacity_per_priority: usize,
     /// Another queue for the same disk. While that queue has foreground jobs, this one also counts
     /// as busy.
     sibling: Option<Arc<Queue<T>>>,
@@ -49,7 +49,7 @@ impl<T> Queue<T> {
         Self {
             state: Mutex::new(state),
             job_available: Condvar::new(),
-            capacity,
+            capacity_per_priority: capacity,
             sibling: None,
         }
     }
@@ -59,7 +59,7 @@ impl<T> Queue<T> {
     pub(super) fn with_sibling(sibling_queue: &Arc<Self>) -> Self {
         Self {
             sibling: Some(Arc::clone(sibling_queue)),
-            ..Self::new(sibling_queue.capacity)
+            ..Self::new(sibling_queue.capacity_per_priority)
         }
     }
 
@@ -78,8 +78,12 @@ impl<T> Queue<T> {
         if state.is_closed {
             return jobs.map(PushError::Closed).collect();
         }
-        let free_count = self.capacity.saturating_sub(state.foreground_jobs.len());
-        state.foreground_jobs.extend(jobs.by_ref().take(free_count));
+        let free_capacity = self
+            .capacity_per_priority
+            .saturating_sub(state.foreground_jobs.len());
+        state
+            .foreground_jobs
+            .extend(jobs.by_ref().take(free_capacity));
         drop(state);
         self.job_available.notify_one();
         jobs.map(PushError::Full).collect()
@@ -100,7 +104,7 @@ impl<T> Queue<T> {
             return Err(PushError::Closed(job));
         }
         let jobs = select_deque(&mut state);
-        if jobs.len() >= self.capacity {
+        if jobs.len() >= self.capacity_per_priority {
             return Err(PushError::Full(job));
         }
         jobs.push_back(job);
@@ -109,9 +113,9 @@ impl<T> Queue<T> {
         Ok(())
     }
 
-    /// Waits for jobs, then moves up to `limit` foreground jobs and a few background jobs to
+    /// Waits for jobs, then moves up to `foreground_limit` foreground jobs and a few background jobs to
     /// `batch`. Returns false if the queue is closed and empty.
-    pub(super) fn take_batch(&self, batch: &mut Vec<T>, limit: usize) -> bool {
+    pub(super) fn take_batch(&self, batch: &mut Vec<T>, foreground_limit: usize) -> bool {
         let mut state = self.state.lock();
         while state.foreground_jobs.is_empty() && state.background_jobs.is_empty() {
             if state.is_closed {
@@ -121,7 +125,7 @@ impl<T> Queue<T> {
         }
         state.take_batch(
             batch,
-            limit,
+            foreground_limit,
             Instant::now(),
             self.is_sibling_busy(BUSY_WINDOW),
         );
@@ -129,11 +133,11 @@ impl<T> Queue<T> {
     }
 
     /// Like `take_batch`, but does not wait.
-    pub(super) fn try_take_batch(&self, batch: &mut Vec<T>, limit: usize) {
+    pub(super) fn try_take_batch(&self, batch: &mut Vec<T>, foreground_limit: usize) {
         let is_sibling_busy = self.is_sibling_busy(BUSY_WINDOW);
         self.state
             .lock()
-            .take_batch(batch, limit, Instant::now(), is_sibling_busy);
+            .take_batch(batch, foreground_limit, Instant::now(), is_sibling_busy);
     }
 
     /// Returns whether the sibling queue, if any, had a foreground job within the last `window`.
@@ -176,11 +180,11 @@ impl<T> State<T> {
     fn take_batch(
         &mut self,
         batch: &mut Vec<T>,
-        limit: usize,
+        foreground_limit: usize,
         now: Instant,
         is_sibling_busy: bool,
     ) {
-        let foreground_count = self.foreground_jobs.len().min(limit);
+        let foreground_count = self.foreground_jobs.len().min(foreground_limit);
         batch.extend(self.foreground_jobs.drain(..foreground_count));
         if foreground_count > 0 {
             self.last_foreground_at = Some(now);

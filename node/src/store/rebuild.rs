@@ -96,7 +96,7 @@ fn start_rebuild<D: Disk>(shared: &Shared<D>) -> Result<(), OpenError> {
     )?;
     let mut state = shared.space.lock();
     state.mark_all_unindexed();
-    shared.index.start_gap();
+    shared.index.mark_incomplete();
     shared.index.replace_with(new_index);
     shared.space.compactor_wakeup.notify_all();
     Ok(())

@@ -19,7 +19,7 @@ use super::fields::FieldReader;
 use crate::disk::{AlignedBuffer, BLOCK_BYTES};
 use std::ops::DerefMut;
 use tenfour_erasure::{crc64, verify_blocks};
-use tenfour_types::record::{ShardHeader, Stamp, TABLE_OFFSET, header_bytes};
+use tenfour_types::record::{ShardHeader, Stamp, TABLE_OFFSET, payload_offset_bytes};
 use tenfour_types::shard_service::{CopyKey, ShardError, ShardRef};
 use tenfour_types::{Digest, ShardIndex, StripeId};
 
@@ -146,7 +146,7 @@ impl<M: RecordMemory> VerifiedRecord<M> {
         if memory.len() < header.record_bytes() {
             return None;
         }
-        let header_data = memory.get_mut(..header_bytes(header.payload_bytes as usize))?;
+        let header_data = memory.get_mut(..payload_offset_bytes(header.payload_bytes as usize))?;
         if !header.write(block_sums, crc64, header_data) {
             return None;
         }
@@ -164,7 +164,7 @@ impl<M: RecordMemory> VerifiedRecord<M> {
 
     /// Writes the stamp. Returns false if it does not fit, in which case the record must not be
     /// written.
-    pub(super) fn stamp(&mut self, stamp: Stamp) -> bool {
+    pub(super) fn write_stamp(&mut self, stamp: Stamp) -> bool {
         stamp.write(crc64, &mut self.memory)
     }
 
@@ -180,7 +180,7 @@ impl<M: RecordMemory> VerifiedRecord<M> {
 }
 
 fn payload_end(header: &ShardHeader) -> usize {
-    header_bytes(header.payload_bytes as usize) + header.payload_bytes as usize
+    payload_offset_bytes(header.payload_bytes as usize) + header.payload_bytes as usize
 }
 
 /// Zeroes the padding after the payload.
@@ -200,10 +200,10 @@ fn verify_record(memory: &[u8], received_bytes: usize) -> Result<ShardHeader, Sh
         return Err(ShardError::Malformed);
     }
     let block_checksums = header
-        .read_table(record)
+        .read_block_crcs(record)
         .map_err(|_| ShardError::ChecksumMismatch)?;
     let payload = record
-        .get(header_bytes(header.payload_bytes as usize)..payload_end_offset)
+        .get(payload_offset_bytes(header.payload_bytes as usize)..payload_end_offset)
         .ok_or(ShardError::Malformed)?;
     verify_blocks(payload, 0, &block_checksums).map_err(|_| ShardError::ChecksumMismatch)?;
     Ok(header)
@@ -222,7 +222,7 @@ const FORMAT_VERSION: u16 = 1;
 const HEADER_RANGE: std::ops::Range<usize> = 64..TABLE_OFFSET;
 const ENTRY_BYTES: usize = 56;
 /// Maximum number of entries per tombstone record.
-pub const TOMBSTONES_MAX: usize = (BLOCK_BYTES - TABLE_OFFSET) / ENTRY_BYTES;
+pub const TOMBSTONES_PER_RECORD_MAX: usize = (BLOCK_BYTES - TABLE_OFFSET) / ENTRY_BYTES;
 
 impl Tombstone {
     fn to_bytes(self) -> [u8; ENTRY_BYTES] {
@@ -256,10 +256,10 @@ impl Tombstone {
     }
 }
 
-/// Encodes an unstamped tombstone record. Entries beyond [`TOMBSTONES_MAX`] are ignored.
+/// Encodes an unstamped tombstone record. Entries beyond [`TOMBSTONES_PER_RECORD_MAX`] are ignored.
 pub fn encode_tombstones(entries: &[Tombstone]) -> AlignedBuffer {
     let mut block = AlignedBuffer::zeroed(BLOCK_BYTES);
-    let entries = entries.get(..TOMBSTONES_MAX).unwrap_or(entries);
+    let entries = entries.get(..TOMBSTONES_PER_RECORD_MAX).unwrap_or(entries);
     let body: Vec<u8> = entries.iter().flat_map(|entry| entry.to_bytes()).collect();
     let mut header_data = Vec::with_capacity(64);
     header_data.extend_from_slice(&MAGIC);
@@ -287,13 +287,13 @@ pub fn decode_tombstones(record: &[u8]) -> Option<Vec<Tombstone>> {
     }
     let mut fields = FieldReader(header_data);
     let magic: [u8; 8] = fields.take()?;
-    let version = u16::from_le_bytes(fields.take()?);
+    let format_version = u16::from_le_bytes(fields.take()?);
     let entry_count = usize::from(u16::from_le_bytes(fields.take()?));
     fields.take::<12>()?;
     let entries_crc = u64::from_le_bytes(fields.take()?);
     let body = record
         .get(TABLE_OFFSET..TABLE_OFFSET.checked_add(entry_count.checked_mul(ENTRY_BYTES)?)?)?;
-    if (magic, version) != (MAGIC, FORMAT_VERSION) || crc64(body) != entries_crc {
+    if (magic, format_version) != (MAGIC, FORMAT_VERSION) || crc64(body) != entries_crc {
         return None;
     }
     body.chunks(ENTRY_BYTES)
@@ -331,7 +331,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn tombstones_round_trip_and_bit_flips_are_detected(count in 0..=TOMBSTONES_MAX, position: usize, bit in 0..8u32) {
+        fn tombstones_round_trip_and_bit_flips_are_detected(count in 0..=TOMBSTONES_PER_RECORD_MAX, position: usize, bit in 0..8u32) {
             let entries: Vec<_> = (0..count as u64).map(tombstone).collect();
             let mut block = encode_tombstones(&entries);
             prop_assert_eq!(decode_tombstones(&block), Some(entries));
@@ -344,7 +344,7 @@ mod tests {
         #[test]
         fn record_built_from_verified_payload_passes_verification(alignment_units in 1usize..3000) {
             let bytes = alignment_units * SHARD_ALIGN_BYTES;
-            let start = header_bytes(bytes);
+            let start = payload_offset_bytes(bytes);
             let mut memory = vec![0xaa; record_bytes(bytes)];
             memory[start..start + bytes].iter_mut().zip(1u8..=251).for_each(|(byte, value)| *byte = value);
             let sums = block_sums(&memory[start..start + bytes]).to_vec();

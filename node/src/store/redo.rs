@@ -35,7 +35,7 @@ impl RedoChanges {
         record: &ScannedRecord,
     ) -> Result<Self, fjall::Error> {
         let mut changes = Self::default();
-        match &record.entry {
+        match &record.content {
             Entry::Shard(shard) => {
                 let (key, payload_bytes) = (ShardKey::from(shard), shard.payload_bytes);
                 let row = IndexRow {

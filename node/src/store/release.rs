@@ -16,7 +16,7 @@ use tenfour_types::Scaled;
 /// How long a segment stays free before it is truncated. The delay lets a steady write load reuse
 /// the segment. It also gives time to any read that looked up a record just before the record was
 /// deleted or moved.
-pub(super) const RELEASE_DELAY: Duration = Duration::from_secs(15);
+pub(super) const TRUNCATE_DELAY: Duration = Duration::from_secs(15);
 /// Sizes the reserve of free segments that are not truncated: one for every 16 segments' worth of
 /// live data.
 const LIVE_SEGMENTS_PER_RETAINED_SEGMENT: u64 = 16;
@@ -30,7 +30,7 @@ const PASS_DURATION_MAX: Duration = Duration::from_millis(50);
 pub(super) struct SegmentReleaser(HashMap<u64, Instant>);
 
 impl SegmentReleaser {
-    /// Truncates the segments that have been free for `RELEASE_DELAY`, except for a small reserve.
+    /// Truncates the segments that have been free for `TRUNCATE_DELAY`, except for a small reserve.
     /// Must run on the maintenance thread, the only one that recycles segments.
     pub(super) fn run<D: Disk>(
         &mut self,
@@ -45,7 +45,7 @@ impl SegmentReleaser {
             let state = shared.space.lock();
             let numbers = state.recyclable_segments().into_iter();
             numbers
-                .filter(|number| !state.released_segments.contains(number))
+                .filter(|number| !state.truncated_segments.contains(number))
                 .filter_map(|number| {
                     Some((number, state.segments.get(&number)?.header.generation_id))
                 })
@@ -56,7 +56,7 @@ impl SegmentReleaser {
             let free_since = free_since_by_generation.get(&generation).copied();
             self.0.extend(free_since.map(|time| (generation, time)));
             let should_truncate = position >= retained_count
-                && free_since.is_some_and(|time| time.elapsed() >= RELEASE_DELAY.scaled());
+                && free_since.is_some_and(|time| time.elapsed() >= TRUNCATE_DELAY.scaled());
             if free_since.is_some() && !should_truncate || started_at.elapsed() > PASS_DURATION_MAX
             {
                 continue;
@@ -77,7 +77,7 @@ impl SegmentReleaser {
             }
             // The length check also detects segments that were truncated before a restart.
             if shared.disk.length(&file)? <= u64::from(FIRST_RECORD_OFFSET) {
-                shared.space.lock().released_segments.insert(number);
+                shared.space.lock().truncated_segments.insert(number);
             } else {
                 self.0.entry(generation).or_insert(started_at);
             }

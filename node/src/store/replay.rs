@@ -2,7 +2,7 @@
 
 use super::appender::BATCH_BYTES_MAX;
 use super::errors::OpenError;
-use super::index::{Gap, Index, Position, ROWS_BEFORE_CHECKPOINT, SegmentSummary};
+use super::index::{Index, LogPosition, ROWS_BEFORE_CHECKPOINT, SegmentSummary, UnindexedRange};
 use super::progress::Progress;
 use super::redo::RedoChanges;
 use super::scan::{Entry, ScannedRecord, SegmentScanner};
@@ -54,7 +54,7 @@ fn has_segment_without_summary<D: Disk>(
     disk: &D,
     segments: &BTreeMap<u32, Segment>,
     summaries: &BTreeMap<u32, SegmentSummary>,
-    checkpoint_position: Position,
+    checkpoint_position: LogPosition,
 ) -> io::Result<bool> {
     for (number, segment) in segments {
         if segment.header.order <= checkpoint_position.order
@@ -84,7 +84,7 @@ pub(super) struct Replay<'a, D: Disk> {
     engine: D::Engine,
     pub(super) index: Index,
     pub(super) state: State<D::File>,
-    start_position: Position,
+    start_position: LogPosition,
     pub(super) torn_offsets: Vec<u32>,
     progress: &'a Progress,
 }
@@ -114,21 +114,22 @@ impl<'a, D: Disk> Replay<'a, D> {
                 "the shard index's checkpoint is newer than the disk's segments, or omits one of them; rebuilding the index"
             );
             index = index.recreate()?;
-            (checkpoint, summaries, start_position) = (None, BTreeMap::new(), Position::default());
+            (checkpoint, summaries, start_position) =
+                (None, BTreeMap::new(), LogPosition::default());
         }
         let mut unsummarised_segments = BTreeSet::new();
         for (number, segment) in &mut segments {
             let order = segment.header.order;
             // Ignore a summary that describes another generation of the segment.
             let summary = summaries.remove(number).filter(|summary| {
-                order <= start_position.order && summary.live_stats.order == order
+                order <= start_position.order && summary.live_stats.generation_order == order
             });
             match summary {
                 Some(summary) => {
                     segment.live_stats = summary.live_stats;
                     segment
                         .tombstoned_generations
-                        .extend(summary.tombstoned_generations);
+                        .extend(summary.generations_referenced_by_tombstones);
                 }
                 None => {
                     unsummarised_segments.insert(*number);
@@ -178,19 +179,19 @@ impl<'a, D: Disk> Replay<'a, D> {
         // Find the segment that may hold a torn write: the last one with records, since
         // preallocated segments after it may be empty. If no segment started since the checkpoint
         // has records, use the segment that was active at the checkpoint.
-        let checkpoint_segment_index = headers
+        let checkpoint_segment_position = headers
             .iter()
             .position(|header| header.order == self.start_position.order)
             .unwrap_or(0);
-        let mut last_written_index = checkpoint_segment_index;
+        let mut last_written_position = checkpoint_segment_position;
         for (position, header) in headers
             .iter()
             .enumerate()
-            .skip(checkpoint_segment_index + 1)
+            .skip(checkpoint_segment_position + 1)
             .rev()
         {
             if self.holds_records(header)? {
-                last_written_index = position;
+                last_written_position = position;
                 break;
             }
         }
@@ -202,7 +203,7 @@ impl<'a, D: Disk> Replay<'a, D> {
         self.state.next_sequence = self.state.next_sequence.max(min_sequence);
         let gap = self.state.gap;
         let is_in_gap = |order: u64| gap.is_some_and(|gap| gap.contains(order));
-        headers.truncate(last_written_index + 1);
+        headers.truncate(last_written_position + 1);
         // If the segment that was active at the checkpoint is lost, and nothing was written since,
         // the log ends with the previous segment. The log must have an end: otherwise the next
         // checkpoint would precede all segments, and the following startup would treat them as
@@ -270,12 +271,12 @@ impl<'a, D: Disk> Replay<'a, D> {
         };
         let end_offset =
             self.replay_segment(newest_segment, ReplayRange::FindLogEnd(start_offset), true)?;
-        self.state.gap = Some(Gap {
+        self.state.gap = Some(UnindexedRange {
             first_order: self.start_position.order,
             last_order: newest_segment.order,
             end_offset,
         });
-        self.index.start_gap();
+        self.index.mark_incomplete();
         Ok(Some(LogEnd {
             segment_number: newest_segment.number,
             offset: end_offset,
@@ -325,7 +326,7 @@ impl<'a, D: Disk> Replay<'a, D> {
         let mut end_offset = start_offset;
         while let Some(record) = scanner.next_record() {
             self.progress.record_step()?;
-            let is_torn = matches!(record.entry, Entry::Torn(_));
+            let is_torn = matches!(record.content, Entry::Torn(_));
             if !is_torn {
                 end_offset = record.offset + record.record_bytes;
             }
@@ -339,7 +340,7 @@ impl<'a, D: Disk> Replay<'a, D> {
                 // gap and that position is already indexed.
                 let position = match range {
                     ReplayRange::Gap => self.start_position,
-                    _ => Position {
+                    _ => LogPosition {
                         order: header.order,
                         offset: end_offset,
                         next_sequence,
@@ -371,7 +372,7 @@ impl<'a, D: Disk> Replay<'a, D> {
         header: &SegmentHeader,
         record: &ScannedRecord,
     ) -> Result<(), OpenError> {
-        if let Entry::Torn(key) = &record.entry {
+        if let Entry::Torn(key) = &record.content {
             let (segment, offset) = (header.number, record.offset);
             tracing::warn!(
                 ?key,
@@ -395,7 +396,7 @@ impl<'a, D: Disk> Replay<'a, D> {
         Ok(())
     }
 
-    fn write_checkpoint(&mut self, position: Position) -> Result<(), OpenError> {
+    fn write_checkpoint(&mut self, position: LogPosition) -> Result<(), OpenError> {
         let state = &mut self.state;
         if let Some(frozen_rows) = self.index.freeze(position, || state.take_checkpoint_meta()) {
             self.index.write(&frozen_rows)?;
@@ -423,7 +424,7 @@ mod tests {
             gap: None,
         };
         index
-            .write(&index.freeze(Position::default(), make_meta).unwrap())
+            .write(&index.freeze(LogPosition::default(), make_meta).unwrap())
             .unwrap();
         let header = SegmentHeader {
             generation_id: 5,

@@ -21,7 +21,7 @@ use super::record::{ShardKey, Tombstone, decode_tombstones};
 use super::segment::{FIRST_RECORD_OFFSET, SegmentHeader};
 use crate::disk::{AlignedBuffer, BLOCK_BYTES, Engine, read_one};
 use tenfour_erasure::{crc64, verify_blocks};
-use tenfour_types::record::{RECORD_BYTES_MAX, ShardHeader, Stamp, header_bytes};
+use tenfour_types::record::{RECORD_BYTES_MAX, ShardHeader, Stamp, payload_offset_bytes};
 
 /// Read size when only headers are needed.
 const HEADER_WINDOW_BYTES: u32 = 64 << 10;
@@ -33,7 +33,7 @@ pub(super) struct ScannedRecord {
     pub(super) offset: u32,
     pub(super) record_bytes: u32,
     pub(super) sequence: u64,
-    pub(super) entry: Entry,
+    pub(super) content: Entry,
     /// Set for a shard whose payload could not be read for verification.
     pub(super) is_unreadable: bool,
 }
@@ -49,9 +49,9 @@ pub(super) enum Entry {
 pub(super) struct SegmentScanner<'a, E: Engine> {
     engine: &'a mut E,
     file: &'a E::File,
-    segment: SegmentHeader,
+    segment_header: SegmentHeader,
     /// End of the file or of the segment, whichever comes first.
-    end: u32,
+    end_offset: u32,
     offset: u32,
     last_sequence: Option<u64>,
     /// Whether a block after the last record found is unreadable. That block may hold another
@@ -60,7 +60,7 @@ pub(super) struct SegmentScanner<'a, E: Engine> {
     /// Whether any block at which a record may start is unreadable.
     has_unreadable_blocks: bool,
     verify_payloads: bool,
-    window: AlignedBuffer,
+    read_window: AlignedBuffer,
     window_start: u32,
     window_bytes: u32,
 }
@@ -83,14 +83,14 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
         Self {
             engine,
             file,
-            segment: segment_header,
-            end: end_offset,
+            segment_header,
+            end_offset,
             offset,
             last_sequence,
             is_tail_unreadable: false,
             has_unreadable_blocks: false,
             verify_payloads,
-            window,
+            read_window: window,
             window_start,
             window_bytes,
         }
@@ -101,10 +101,10 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
         while self
             .offset
             .checked_add(BLOCK_BYTES_U32)
-            .is_some_and(|end| end <= self.end)
+            .is_some_and(|end| end <= self.end_offset)
         {
             match self.try_decode_record() {
-                Some(record) if matches!(record.entry, Entry::Torn(_)) => {
+                Some(record) if matches!(record.content, Entry::Torn(_)) => {
                     self.offset += BLOCK_BYTES_U32;
                     return Some(record);
                 }
@@ -141,16 +141,16 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
         let tombstones = decode_tombstones(first_block);
         let shard_header = ShardHeader::read(first_block, crc64)
             .ok()
-            .filter(|shard| shard.read_table(first_block).is_ok());
+            .filter(|shard| shard.read_block_crcs(first_block).is_ok());
         let is_in_order = self.last_sequence.map_or(
-            stamp.sequence >= self.segment.min_sequence,
+            stamp.sequence >= self.segment_header.min_sequence,
             |previous_sequence| stamp.sequence > previous_sequence,
         );
         let fits_in_segment = offset
             .checked_add(stamp.record_bytes)
-            .is_some_and(|end| end <= self.end);
-        if stamp.segment != self.segment.generation_id
-            || !stamp.belongs_at(offset)
+            .is_some_and(|end| end <= self.end_offset);
+        if stamp.segment != self.segment_header.generation_id
+            || !stamp.matches_offset(offset)
             || !is_in_order
             || !fits_in_segment
         {
@@ -181,7 +181,7 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
             offset,
             record_bytes,
             sequence: stamp.sequence,
-            entry: entry_content,
+            content: entry_content,
             is_unreadable,
         })
     }
@@ -191,10 +191,10 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
     fn verify_payload(&mut self, shard_header: &ShardHeader, offset: u32) -> Option<bool> {
         let record = self.read_range(offset, shard_header.record_bytes() as u32)?;
         let payload_bytes = shard_header.payload_bytes as usize;
-        let payload_offset = header_bytes(payload_bytes);
+        let payload_offset = payload_offset_bytes(payload_bytes);
         Some(
             match (
-                shard_header.read_table(record),
+                shard_header.read_block_crcs(record),
                 record.get(payload_offset..payload_offset + payload_bytes),
             ) {
                 (Ok(block_checksums), Some(payload)) => {
@@ -211,30 +211,30 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
             offset >= self.window_start && offset + length <= self.window_start + self.window_bytes;
         if !is_in_window {
             let read_bytes = if self.verify_payloads {
-                self.window.len() as u32
+                self.read_window.len() as u32
             } else {
                 HEADER_WINDOW_BYTES
             };
-            let max_bytes = (self.end - offset) / BLOCK_BYTES_U32 * BLOCK_BYTES_U32;
+            let max_bytes = (self.end_offset - offset) / BLOCK_BYTES_U32 * BLOCK_BYTES_U32;
             let read_bytes = read_bytes.max(length).min(max_bytes);
             self.load_window(offset, read_bytes)
                 .or_else(|| self.load_window(offset, length))?;
         }
         let offset_in_window = (offset - self.window_start) as usize;
-        self.window
+        self.read_window
             .get(offset_in_window..offset_in_window + length as usize)
     }
 
     fn load_window(&mut self, offset: u32, length: u32) -> Option<()> {
         self.window_bytes = 0;
-        let buffer = self.window.get_mut(..length as usize)?;
+        let buffer = self.read_window.get_mut(..length as usize)?;
         match read_one(self.engine, self.file, u64::from(offset), buffer) {
             Ok(()) => {
                 (self.window_start, self.window_bytes) = (offset, length);
                 Some(())
             }
             Err(error) => {
-                let segment = self.segment.number;
+                let segment = self.segment_header.number;
                 tracing::warn!(segment, offset, bytes = length, %error, "failed to read part of a segment");
                 None
             }

@@ -73,13 +73,13 @@ impl SegmentHeader {
         body.extend_from_slice(&MAGIC);
         body.extend_from_slice(&FORMAT_VERSION.to_le_bytes());
         body.extend_from_slice(&[0; 6]);
-        for number in [
+        for field in [
             self.generation_id,
             self.order,
             self.min_sequence,
             self.disk_generation,
         ] {
-            body.extend_from_slice(&number.to_le_bytes());
+            body.extend_from_slice(&field.to_le_bytes());
         }
         body.extend_from_slice(&self.segment_bytes.to_le_bytes());
         body.extend_from_slice(&self.number.to_le_bytes());

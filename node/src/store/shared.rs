@@ -9,7 +9,7 @@ use super::index::{Index, IndexRow, REBUILD_MESSAGE};
 use super::progress::Progress;
 use super::record::ShardKey;
 use super::space::Space;
-use super::superblock::{OpenSuperblock, SUPERBLOCK};
+use super::superblock::{OpenSuperblock, SUPERBLOCK_FILE_NAME};
 use super::timing::DiskTimers;
 use crate::disk::{Disk, FileIdentity};
 use std::fmt::Display;
@@ -108,7 +108,7 @@ impl<D: Disk> Shared<D> {
     /// Checks that the directory is still the one that was opened, using the superblock's inode and
     /// link count.
     pub(super) fn check_dir(&self) -> Result<(), SuperblockError> {
-        match self.disk.identity(SUPERBLOCK) {
+        match self.disk.identity(SUPERBLOCK_FILE_NAME) {
             Ok(identity)
                 if identity == self.superblock_file.identity && identity.link_count == 1 =>
             {
@@ -123,7 +123,7 @@ impl<D: Disk> Shared<D> {
     }
 
     /// Recomputes how many more segment files fit on the disk.
-    pub(super) fn update_file_capacity(&self) -> io::Result<()> {
+    pub(super) fn update_creatable_files(&self) -> io::Result<()> {
         let free_bytes = self.disk.free_bytes()?;
         let segment_bytes = u64::from(self.space.segment_bytes);
         let index_bytes = self.index.disk_bytes();
@@ -132,12 +132,12 @@ impl<D: Disk> Shared<D> {
             index_bytes == 0 || self.index.is_broken() || self.index.is_partial();
         let mut state = self.space.lock();
         if !is_index_incomplete {
-            state.full_index_bytes = Some(index_bytes);
+            state.complete_index_bytes = Some(index_bytes);
         }
         // Reserve space for the complete index. Otherwise segments could take the space that a
         // rebuild needs, and the disk would be stuck: no shard can be deleted until the rebuild
         // ends.
-        let last_complete_index_bytes = state.full_index_bytes;
+        let last_complete_index_bytes = state.complete_index_bytes;
         let expected_index_bytes = last_complete_index_bytes
             .unwrap_or_else(|| index_bytes + state.unindexed_rows_bytes(segment_bytes));
         // The index grows with the data, and temporarily needs twice its size while it merges
@@ -147,13 +147,14 @@ impl<D: Disk> Shared<D> {
             reserved_bytes +=
                 u64::from(head.limit_offset).saturating_sub(self.disk.length(&head.file)?);
         }
-        state.creatable_files = free_bytes.saturating_sub(reserved_bytes) / segment_bytes.max(1);
+        state.creatable_file_count =
+            free_bytes.saturating_sub(reserved_bytes) / segment_bytes.max(1);
         Ok(())
     }
 
     /// Updates the number of free segments, taking free disk space into account.
     pub(super) fn update_free_segments(&self) -> io::Result<()> {
-        self.update_file_capacity()?;
+        self.update_creatable_files()?;
         self.space.lock().update_free_count(&self.space);
         Ok(())
     }
@@ -177,7 +178,7 @@ impl<D: Disk> Shared<D> {
                 "the disk's shard index is temporarily unreadable"
             );
         } else if self.health.is_poisoned() {
-            return ShardError::DiskOut;
+            return ShardError::DiskOutOfService;
         } else {
             self.mark_index_broken(error);
         }

@@ -21,7 +21,7 @@ use std::path::Path;
 use tenfour_erasure::crc64;
 use tenfour_types::{ClusterId, DiskId, NodeId};
 
-pub const SUPERBLOCK: &str = "superblock";
+pub const SUPERBLOCK_FILE_NAME: &str = "superblock";
 const MAGIC: [u8; 8] = *b"tenfour!";
 const FORMAT_VERSION: u16 = 1;
 const COPY_COUNT: usize = 2;
@@ -107,7 +107,7 @@ impl Superblock {
 pub fn read_superblock_in(dir: &Path) -> Result<Option<Superblock>, OpenError> {
     let try_read = || {
         let disk = RealDisk::open_buffered(dir)?;
-        read(&disk, &disk.open(SUPERBLOCK)?)
+        read(&disk, &disk.open(SUPERBLOCK_FILE_NAME)?)
     };
     match try_read() {
         Err(OpenError::Disk(error)) if error.kind() == ErrorKind::NotFound => Ok(None),
@@ -122,8 +122,10 @@ pub(super) fn create<D: Disk>(
     superblock: Superblock,
 ) -> Result<OpenSuperblock<D::File>, OpenError> {
     let file_names = disk.list()?;
-    let has_superblock = file_names.iter().any(|name| name == SUPERBLOCK);
-    if has_superblock && let Some(existing_superblock) = read(disk, &disk.open(SUPERBLOCK)?)? {
+    let has_superblock = file_names.iter().any(|name| name == SUPERBLOCK_FILE_NAME);
+    if has_superblock
+        && let Some(existing_superblock) = read(disk, &disk.open(SUPERBLOCK_FILE_NAME)?)?
+    {
         return Err(OpenError::Exists {
             disk: existing_superblock.disk_id,
         });
@@ -132,9 +134,9 @@ pub(super) fn create<D: Disk>(
         return Err(OpenError::NotEmpty);
     }
     if has_superblock {
-        disk.remove(SUPERBLOCK)?;
+        disk.remove(SUPERBLOCK_FILE_NAME)?;
     }
-    let file = disk.create(SUPERBLOCK)?;
+    let file = disk.create(SUPERBLOCK_FILE_NAME)?;
     disk.lock(&file).map_err(|_| OpenError::InUse)?;
     let mut block = AlignedBuffer::zeroed(BLOCK_BYTES);
     for (dest, byte) in block.iter_mut().zip(superblock.to_bytes()) {
@@ -146,7 +148,7 @@ pub(super) fn create<D: Disk>(
     disk.flush_dir()?;
     Ok(OpenSuperblock {
         superblock,
-        identity: disk.identity(SUPERBLOCK)?,
+        identity: disk.identity(SUPERBLOCK_FILE_NAME)?,
         _file: file,
     })
 }
@@ -156,7 +158,7 @@ pub(super) fn open<D: Disk>(
     disk: &D,
     expected: (ClusterId, NodeId, DiskId),
 ) -> Result<OpenSuperblock<D::File>, OpenError> {
-    let file = match disk.open(SUPERBLOCK) {
+    let file = match disk.open(SUPERBLOCK_FILE_NAME) {
         Ok(file) => file,
         Err(error) if error.kind() == ErrorKind::NotFound => return Err(OpenError::Missing),
         Err(error) => return Err(error.into()),
@@ -179,7 +181,7 @@ pub(super) fn open<D: Disk>(
     }
     Ok(OpenSuperblock {
         superblock,
-        identity: disk.identity(SUPERBLOCK)?,
+        identity: disk.identity(SUPERBLOCK_FILE_NAME)?,
         _file: file,
     })
 }

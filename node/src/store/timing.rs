@@ -69,7 +69,7 @@ pub(super) struct DiskTimers {
     /// Index lookups; the index is on the same disk.
     pub(super) lookups: OpTimer,
     /// Time spent waiting for zeroed space or for a new segment.
-    pub(super) waits: OpTimer,
+    pub(super) space_waits: OpTimer,
     pub(super) errors: AtomicU64,
 }
 
@@ -80,7 +80,7 @@ impl DiskTimers {
             &self.flushes,
             &self.reads,
             &self.lookups,
-            &self.waits,
+            &self.space_waits,
         ];
         timers
             .map(OpTimer::oldest_operation_age_ms)

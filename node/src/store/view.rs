@@ -1,6 +1,6 @@
 //! Type-erased access to a disk's shared state.
 
-use super::index::Page;
+use super::index::CopyPage;
 use super::inventory::Inventory;
 use super::metadata_incarnation::MetadataIncarnation;
 use super::progress::Progress;
@@ -20,7 +20,7 @@ pub(super) trait StoreView: Inventory {
     fn shard_capacity_bytes(&self) -> u64;
     fn io_mode(&self) -> IoMode;
     fn damaged_keys(&self) -> Vec<ShardKey>;
-    fn copies(&self, cursor: Option<ShardKey>, limit: usize) -> Result<Page, ShardError>;
+    fn copies(&self, cursor: Option<ShardKey>, limit: usize) -> Result<CopyPage, ShardError>;
     fn metadata_incarnation(&self) -> io::Result<Option<MetadataIncarnation>>;
     fn save_incarnation(&self, incarnation: &MetadataIncarnation) -> io::Result<()>;
     fn write_topology(&self, topology: &Topology) -> io::Result<()>;
@@ -48,7 +48,7 @@ impl<D: Disk> StoreView for Arc<Shared<D>> {
     fn damaged_keys(&self) -> Vec<ShardKey> {
         self.index.damaged_keys()
     }
-    fn copies(&self, cursor: Option<ShardKey>, limit: usize) -> Result<Page, ShardError> {
+    fn copies(&self, cursor: Option<ShardKey>, limit: usize) -> Result<CopyPage, ShardError> {
         let index_generation = self.index.generation();
         let page = self
             .index
@@ -71,7 +71,8 @@ impl<D: Disk> StoreView for Arc<Shared<D>> {
     fn write_topology(&self, topology: &Topology) -> io::Result<()> {
         // Check the superblock first, so that nothing is written into the mount point of a disk
         // that was just unmounted.
-        self.disk.identity(super::superblock::SUPERBLOCK)?;
+        self.disk
+            .identity(super::superblock::SUPERBLOCK_FILE_NAME)?;
         super::topology::write(&self.disk, topology)
     }
     fn rebuild_progress(&self) -> Option<&Progress> {
@@ -81,10 +82,10 @@ impl<D: Disk> StoreView for Arc<Shared<D>> {
         !self.index.is_broken()
     }
     fn enable_header_checkpoints(&self) {
-        self.space.lock().enable_header_checkpoints();
+        self.space.lock().include_headers_in_checkpoints();
     }
     fn stop(&self) {
-        self.rebuild_progress.stop();
+        self.rebuild_progress.cancel();
         self.space.lock().is_stopping = true;
         self.space.maintenance_wakeup.notify_all();
         self.space.space_ready.notify_all();

@@ -37,13 +37,14 @@ pub fn retry_until_rebuilt<T>(
     mut operation: impl FnMut() -> Result<T, ShardError>,
 ) -> Result<T, ShardError> {
     retry_while_busy(|| {
-        let is_complete = || disk_store.is_poisoned() || disk_store.rebuild_progress().is_none();
-        let response = if is_complete() {
+        let is_rebuild_over =
+            || disk_store.is_poisoned() || disk_store.rebuild_progress().is_none();
+        let response = if is_rebuild_over() {
             operation()
         } else {
             Err(ShardError::Overloaded)
         };
-        if is_complete() {
+        if is_rebuild_over() {
             response
         } else {
             Err(ShardError::Overloaded)

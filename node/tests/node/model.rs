@@ -7,7 +7,7 @@ use crate::damaged::{
 };
 use crate::support::{
     Fixture, TestStore, copy_dir, create, delete, fetch, key, open, open_with_backfill, settings,
-    start_store, verify, wait,
+    start_shard_write, verify, wait,
 };
 use proptest::prelude::*;
 use std::collections::BTreeMap;
@@ -33,15 +33,15 @@ enum Step {
     },
     /// Inverts 16 bytes of an index file, while the disk is closed or open.
     CorruptIndex {
-        file_index: usize,
+        file_choice: usize,
         offset: u64,
         is_open: bool,
     },
     /// A power cut while shard writes are in flight. Each unflushed block may or may not survive.
     PowerCut {
-        in_flight: Vec<u64>,
+        in_flight_shards: Vec<u64>,
         seed: u64,
-        stale_index: bool,
+        use_stale_index: bool,
     },
 }
 
@@ -57,9 +57,9 @@ struct Model {
     fixture: Fixture,
     disk_store: Option<TestStore>,
     shards: BTreeMap<u64, ShardState>,
-    old_index_dir: Option<PathBuf>,
+    saved_index_copy_dir: Option<PathBuf>,
     index_copy_count: u32,
-    level: Level,
+    feature_level: Level,
     /// Maximum number of segments to scan at startup, before the disk serves requests.
     foreground_segments_max: usize,
 }
@@ -68,8 +68,8 @@ fn file_length(path: &Path) -> u64 {
     path.metadata().unwrap().len()
 }
 
-fn shard_size(number: u64) -> usize {
-    [64, 3904, 20_032, 60_032][(number % 4) as usize]
+fn shard_size(shard_number: u64) -> usize {
+    [64, 3904, 20_032, 60_032][(shard_number % 4) as usize]
 }
 
 impl Model {
@@ -85,9 +85,9 @@ impl Model {
             fixture,
             disk_store: Some(disk_store),
             shards,
-            old_index_dir: None,
+            saved_index_copy_dir: None,
             index_copy_count: 0,
-            level: feature_level,
+            feature_level,
             foreground_segments_max,
         }
     }
@@ -99,7 +99,7 @@ impl Model {
             self.foreground_segments_max,
         )
         .unwrap();
-        disk_store.set_feature_level(self.level);
+        disk_store.set_feature_level(self.feature_level);
         Some(disk_store)
     }
 
@@ -107,25 +107,30 @@ impl Model {
         self.disk_store.as_ref().unwrap()
     }
 
-    fn start_stores(&self, numbers: &[u64]) -> Vec<(u64, Receiver<Result<(), ShardError>>)> {
+    fn start_shard_writes(&self, numbers: &[u64]) -> Vec<(u64, Receiver<Result<(), ShardError>>)> {
         numbers
             .iter()
             .map(|number| {
                 (
                     *number,
-                    start_store(self.disk_store(), *number, shard_size(*number)),
+                    start_shard_write(self.disk_store(), *number, shard_size(*number)),
                 )
             })
             .collect()
     }
 
-    fn step(&mut self, step: &Step) {
+    fn apply_step(&mut self, step: &Step) {
         match step {
             Step::Store(numbers) => {
-                for (number, result_receiver) in self.start_stores(numbers) {
+                for (number, result_receiver) in self.start_shard_writes(numbers) {
                     let first_result = wait(&result_receiver);
-                    let retry =
-                        || wait(&start_store(self.disk_store(), number, shard_size(number)));
+                    let retry = || {
+                        wait(&start_shard_write(
+                            self.disk_store(),
+                            number,
+                            shard_size(number),
+                        ))
+                    };
                     let result = if first_result == Err(ShardError::Overloaded) {
                         retry_while_busy(retry)
                     } else {
@@ -157,14 +162,14 @@ impl Model {
                 self.disk_store = self.open_store();
             }
             Step::CorruptIndex {
-                file_index,
+                file_choice: file_index,
                 offset,
                 is_open,
             } => self.corrupt_index(*file_index, *offset, *is_open),
             Step::PowerCut {
-                in_flight: in_flight_shards,
+                in_flight_shards,
                 seed,
-                stale_index: use_stale_index,
+                use_stale_index,
             } => self.cut_power(in_flight_shards, *seed, *use_stale_index),
         }
     }
@@ -193,7 +198,7 @@ impl Model {
             .path()
             .join(format!("copy-{}", self.index_copy_count));
         copy_dir(&self.fixture.index_dir(), &copy_path);
-        self.old_index_dir = Some(copy_path);
+        self.saved_index_copy_dir = Some(copy_path);
     }
 
     fn cut_power(&mut self, in_flight_shards: &[u64], seed: u64, use_stale_index: bool) {
@@ -201,9 +206,9 @@ impl Model {
             flush_delay: Duration::from_micros(seed % 3 * 300),
             ..Faults::default()
         });
-        let pending_stores = self.start_stores(in_flight_shards);
+        let pending_writes = self.start_shard_writes(in_flight_shards);
         std::thread::sleep(Duration::from_micros(seed % 7 * 100));
-        for (number, result_receiver) in &pending_stores {
+        for (number, result_receiver) in &pending_writes {
             let is_acknowledged = result_receiver.try_recv() == Ok(Ok(()));
             let state = self.shards.entry(*number).or_insert(ShardState::Absent);
             *state = match *state {
@@ -212,13 +217,16 @@ impl Model {
                 _ => ShardState::Unknown,
             };
         }
-        let old_index = self.old_index_dir.clone().filter(|_| use_stale_index);
+        let old_index = self
+            .saved_index_copy_dir
+            .clone()
+            .filter(|_| use_stale_index);
         self.fixture.cut_power(seed, old_index.as_deref());
         self.disk_store = None;
         self.disk_store = self.open_store();
     }
 
-    fn check(&mut self) {
+    fn assert_store_matches_model(&mut self) {
         let mut present_count = 0;
         for (number, state) in &mut self.shards {
             let disk_store = self.disk_store.as_ref().unwrap();
@@ -283,14 +291,14 @@ fn shard_numbers() -> impl Strategy<Value = Vec<u64>> {
     prop::collection::vec(0..SHARD_COUNT, 1..8)
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn step_strategy() -> impl Strategy<Value = Step> {
     prop_oneof![
         5 => shard_numbers().prop_map(Step::Store),
         2 => shard_numbers().prop_map(Step::Delete),
         1 => any::<bool>().prop_map(|keep_index| Step::Reopen { keep_index }),
-        1 => (any::<usize>(), any::<u64>(), any::<bool>()).prop_map(|(file, offset, open)| Step::CorruptIndex { file_index: file, offset, is_open: open }),
+        1 => (any::<usize>(), any::<u64>(), any::<bool>()).prop_map(|(file, offset, open)| Step::CorruptIndex { file_choice: file, offset, is_open: open }),
         2 => (shard_numbers(), any::<u64>(), any::<bool>())
-            .prop_map(|(in_flight, seed, stale_index)| Step::PowerCut { in_flight, seed, stale_index }),
+            .prop_map(|(in_flight, seed, stale_index)| Step::PowerCut { in_flight_shards: in_flight, seed, use_stale_index: stale_index }),
     ]
 }
 
@@ -299,14 +307,14 @@ proptest! {
 
     #[test]
     fn acknowledged_shards_survive_and_others_are_intact_or_absent(
-        steps in prop::collection::vec(step(), 1..16),
+        steps in prop::collection::vec(step_strategy(), 1..16),
         level in 2..=Level::NEWEST.0,
         foreground_segments in prop_oneof![Just(0), Just(3), Just(usize::MAX)],
     ) {
         let mut model = Model::new(Level(level), foreground_segments);
         for step in &steps {
-            model.step(step);
-            model.check();
+            model.apply_step(step);
+            model.assert_store_matches_model();
         }
     }
 
@@ -319,7 +327,7 @@ proptest! {
         let disk_settings = settings(SEGMENT_BYTES, SEGMENT_COUNT);
         let store_under_test = create(fixture.disk.clone(), disk_settings).unwrap();
         for number in 0..SHARD_COUNT {
-            prop_assert_eq!(wait(&start_store(&store_under_test, number, shard_size(number))), Ok(()));
+            prop_assert_eq!(wait(&start_shard_write(&store_under_test, number, shard_size(number))), Ok(()));
         }
         fixture.disk.corrupt(&file_name(0), |contents| {
             for (offset, bytes, fill_byte) in &corruptions {
@@ -339,7 +347,7 @@ proptest! {
             let result = fetch(&store_under_test, number, shard_size(number));
             prop_assert!(matches!(result, Ok(()) | Err(ShardError::NotFound | ShardError::Damaged)), "{:?}", result);
             if result.is_err() {
-                prop_assert_eq!(wait(&start_store(&store_under_test, number, shard_size(number))), Ok(()));
+                prop_assert_eq!(wait(&start_shard_write(&store_under_test, number, shard_size(number))), Ok(()));
                 prop_assert_eq!(fetch(&store_under_test, number, shard_size(number)), Ok(()));
             }
         }

@@ -10,7 +10,7 @@ use tenfour_node::store::{
     DiskSettings, DiskStore, FetchRange, FetchedBlocks, OpenError, Progress, ShardKey,
     VerifiedRecord, fetch_buffer_bytes,
 };
-use tenfour_types::record::{ShardHeader, header_bytes, record_bytes, shard_digest};
+use tenfour_types::record::{ShardHeader, payload_offset_bytes, record_bytes, shard_digest};
 use tenfour_types::shard_service::ShardError;
 use tenfour_types::{ClusterId, DiskId, Epoch, LeaseId, MetaGroupId, NodeId, ShardIndex, StripeId};
 
@@ -19,8 +19,8 @@ pub const CLUSTER: ClusterId = ClusterId([9; 16]);
 pub const NODE: NodeId = NodeId(3);
 
 /// Returns a pseudo-random payload that depends only on the arguments.
-pub fn payload(number: u64, payload_bytes: usize) -> Vec<u8> {
-    let mut state = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
+pub fn payload(seed: u64, payload_bytes: usize) -> Vec<u8> {
+    let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut buffer = vec![0; payload_bytes];
     for word in buffer.chunks_mut(8) {
         state ^= state << 13;
@@ -51,7 +51,7 @@ pub fn header_for(number: u64, payload: &[u8], disk_id: DiskId) -> ShardHeader {
 
 /// Encodes a record into `out`, without the padding at its end. Returns the record's header and
 /// length.
-pub fn write_record(
+pub fn encode_record(
     out: &mut [u8],
     number: u64,
     payload_bytes: usize,
@@ -59,7 +59,7 @@ pub fn write_record(
 ) -> (ShardHeader, usize) {
     let payload = payload(number, payload_bytes);
     let header = header_for(number, &payload, disk_id);
-    let payload_offset = header_bytes(payload_bytes);
+    let payload_offset = payload_offset_bytes(payload_bytes);
     assert!(header.write(&block_sums(&payload), crc64, &mut out[..payload_offset]));
     out[payload_offset..payload_offset + payload_bytes].copy_from_slice(&payload);
     (header, payload_offset + payload_bytes)
@@ -69,7 +69,7 @@ pub fn write_record(
 pub fn record(number: u64, shard_bytes: usize) -> (VerifiedRecord<AlignedBuffer>, ShardKey) {
     let mut memory = AlignedBuffer::zeroed(record_bytes(shard_bytes));
     memory.fill(0xee);
-    let (header, length) = write_record(&mut memory, number, shard_bytes, DISK_ID);
+    let (header, length) = encode_record(&mut memory, number, shard_bytes, DISK_ID);
     let key = ShardKey::from(&header);
     match VerifiedRecord::verify(memory, length) {
         Ok(record) => (record, key),
@@ -103,19 +103,19 @@ pub fn open<D: Disk>(disk: D, settings: DiskSettings) -> Result<TestStore, OpenE
     DiskStore::open(disk, settings, Arc::new(|_| {}))
 }
 
-/// Opens a disk. If more than `foreground_segments` segments are unindexed, they are indexed in the
+/// Opens a disk. If more than `foreground_segments_max` segments are unindexed, they are indexed in the
 /// background while the disk serves requests.
 pub fn open_with_backfill<D: Disk>(
     disk: D,
     settings: DiskSettings,
-    foreground_segments: usize,
+    foreground_segments_max: usize,
 ) -> Result<TestStore, OpenError> {
     DiskStore::open_with_progress(
         disk,
         settings,
         Arc::new(|_| {}),
         &Progress::default(),
-        foreground_segments,
+        foreground_segments_max,
     )
 }
 
@@ -125,7 +125,7 @@ pub fn wait<T>(receiver: &Receiver<T>) -> T {
         .expect("timed out waiting for a response")
 }
 
-pub fn start_store(
+pub fn start_shard_write(
     disk_store: &TestStore,
     number: u64,
     shard_bytes: usize,
@@ -143,7 +143,7 @@ pub fn start_store(
 
 /// Stores test shard `number`, and waits for the result.
 pub fn store(disk_store: &TestStore, number: u64, shard_bytes: usize) -> Result<(), ShardError> {
-    wait(&start_store(disk_store, number, shard_bytes))
+    wait(&start_shard_write(disk_store, number, shard_bytes))
 }
 
 pub fn fetch_range(

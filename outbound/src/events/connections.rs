@@ -4,7 +4,7 @@
 //! message. A connection returns to the pool only after a successful send. It is never reused after
 //! a send has failed, timed out or been cancelled.
 
-use super::{SendError, with_timeout};
+use super::{SendError, with_send_timeout};
 use futures::future::select_ok;
 use parking_lot::Mutex;
 use std::io;
@@ -39,17 +39,17 @@ pub(super) trait Protocol: Sync {
     ) -> impl Future<Output = io::Result<Result<(), SendError>>> + Send;
 }
 
-pub(super) struct Pool<P: Protocol> {
+pub(super) struct ConnectionPool<P: Protocol> {
     protocol: P,
-    permits: Semaphore,
+    connection_permits: Semaphore,
     idle_connections: Mutex<Vec<P::Connection>>,
 }
 
-impl<P: Protocol> Pool<P> {
+impl<P: Protocol> ConnectionPool<P> {
     pub(super) fn new(protocol: P) -> Self {
         Self {
             protocol,
-            permits: Semaphore::new(CONNECTIONS_MAX),
+            connection_permits: Semaphore::new(CONNECTIONS_MAX),
             idle_connections: Mutex::default(),
         }
     }
@@ -59,7 +59,11 @@ impl<P: Protocol> Pool<P> {
     /// even though the broker stored the message. The retry would then duplicate the message.
     pub(super) async fn send(&self, message: &P::Message) -> Result<(), SendError> {
         let acquire_permit = async {
-            let permit = self.permits.acquire().await.map_err(SendError::new)?;
+            let permit = self
+                .connection_permits
+                .acquire()
+                .await
+                .map_err(SendError::new)?;
             self.protocol.wait_until_ready().await;
             Ok(permit)
         };
@@ -68,11 +72,11 @@ impl<P: Protocol> Pool<P> {
                 "timed out waiting to send the event: the broker is slow or is throttling this client",
             )
         };
-        let _permit = with_timeout(acquire_permit)
+        let _permit = with_send_timeout(acquire_permit)
             .await
             .map_err(wait_timeout_error)?;
         // After a failure, drop the idle connections too, because they are probably also dead.
-        with_timeout(self.publish(message))
+        with_send_timeout(self.publish(message))
             .await
             .inspect_err(|_| self.idle_connections.lock().clear())
     }
@@ -86,8 +90,8 @@ impl<P: Protocol> Pool<P> {
                 None => self.protocol.connect().await.map_err(SendError::new)?,
             };
             match self.protocol.publish(&mut connection, message).await {
-                Ok(outcome) => {
-                    return outcome.map(|()| self.idle_connections.lock().push(connection));
+                Ok(broker_result) => {
+                    return broker_result.map(|()| self.idle_connections.lock().push(connection));
                 }
                 // The broker may have closed the idle connection, so retry on a new one.
                 Err(_) if is_reused => {}

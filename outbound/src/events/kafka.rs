@@ -3,8 +3,8 @@
 
 mod wire;
 
-use super::connections::{Pool, Protocol, dial, first_success};
-use super::{SEND_TIMEOUT, SendError, with_timeout};
+use super::connections::{ConnectionPool, Protocol, dial, first_success};
+use super::{SEND_TIMEOUT, SendError, with_send_timeout};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -23,21 +23,21 @@ use xxhash_rust::xxh3::xxh3_64;
 const METADATA_MAX_AGE: Duration = Duration::from_secs(5);
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
-pub(super) struct Kafka {
+pub(super) struct KafkaProducer {
     bootstrap_brokers: Vec<String>,
     topic: String,
     /// The partition leaders and their connection pools. The lock is held while topic metadata is
     /// fetched, so that concurrent messages share one fetch.
-    routes: tokio::sync::Mutex<Routes>,
+    routes: tokio::sync::Mutex<PartitionRoutes>,
     /// Time of the most recent failed send.
     last_failure_at: Mutex<Option<Instant>>,
 }
 
 #[derive(Default)]
-struct Routes {
+struct PartitionRoutes {
     fetched_at: Option<Instant>,
     /// Connection pools, keyed by `HOST:PORT`.
-    broker_pools: BTreeMap<String, Arc<Pool<Broker>>>,
+    broker_pools: BTreeMap<String, Arc<ConnectionPool<Broker>>>,
     /// Each partition's id, and the address of its leader if it has one.
     partitions: Vec<(i32, Option<String>)>,
 }
@@ -49,10 +49,10 @@ struct Broker {
 
 struct Connection {
     stream: TcpStream,
-    versions: ApiVersions,
+    api_versions: ApiVersions,
 }
 
-impl Kafka {
+impl KafkaProducer {
     pub(super) fn new(bootstrap_brokers: Vec<String>, topic: String) -> Self {
         Self {
             bootstrap_brokers,
@@ -69,7 +69,8 @@ impl Kafka {
     }
 
     async fn produce(&self, key: &str, message: &[u8]) -> Result<(), SendError> {
-        let (partition, leader_pool) = with_timeout(self.route(key)).await?;
+        let (partition, leader_pool) =
+            with_send_timeout(self.route_to_partition_leader(key)).await?;
         let time_since_epoch = SystemTime::now()
             .duration_since(SystemTime::UNIX_EPOCH)
             .unwrap_or_default();
@@ -90,7 +91,10 @@ impl Kafka {
     }
 
     /// Returns the partition for a message key, and the connection pool of that partition's leader.
-    async fn route(&self, key: &str) -> Result<(i32, Arc<Pool<Broker>>), SendError> {
+    async fn route_to_partition_leader(
+        &self,
+        key: &str,
+    ) -> Result<(i32, Arc<ConnectionPool<Broker>>), SendError> {
         let mut routes = self.routes.lock().await;
         let last_failure_at = *self.last_failure_at.lock();
         if routes.fetched_at <= last_failure_at
@@ -141,16 +145,23 @@ impl Kafka {
     async fn fetch_metadata(&self, address: String) -> io::Result<TopicMetadata> {
         let Connection {
             mut stream,
-            versions,
+            api_versions: versions,
         } = Connection::open(&address).await?;
         let request = wire::encode_metadata_request(versions.metadata, &self.topic);
-        let response = call(&mut stream, METADATA_API_KEY, versions.metadata, &request).await?;
+        let response =
+            send_request(&mut stream, METADATA_API_KEY, versions.metadata, &request).await?;
         wire::decode_metadata_response(versions.metadata, &self.topic, response)
     }
 }
 
-impl Routes {
-    fn update(&mut self, TopicMetadata { brokers, leaders }: TopicMetadata) {
+impl PartitionRoutes {
+    fn update(
+        &mut self,
+        TopicMetadata {
+            brokers,
+            leaders_by_partition: leaders,
+        }: TopicMetadata,
+    ) {
         let mut previous_pools = std::mem::take(&mut self.broker_pools);
         for address in brokers.values() {
             let broker = Broker {
@@ -159,7 +170,7 @@ impl Routes {
             };
             let pool = previous_pools
                 .remove(address)
-                .unwrap_or_else(|| Arc::new(Pool::new(broker)));
+                .unwrap_or_else(|| Arc::new(ConnectionPool::new(broker)));
             self.broker_pools.insert(address.clone(), pool);
         }
         let with_leader_address =
@@ -190,8 +201,9 @@ impl Protocol for Broker {
         connection: &mut Connection,
         request: &Vec<u8>,
     ) -> io::Result<Result<(), SendError>> {
-        let version = connection.versions.produce;
-        let response = call(&mut connection.stream, PRODUCE_API_KEY, version, request).await?;
+        let version = connection.api_versions.produce;
+        let response =
+            send_request(&mut connection.stream, PRODUCE_API_KEY, version, request).await?;
         let response = wire::decode_produce_response(version, response)?;
         let mut throttled_until = self.throttled_until.lock();
         *throttled_until = (Instant::now() + response.throttle_time).max(*throttled_until);
@@ -203,14 +215,17 @@ impl Connection {
     async fn open(address: &str) -> io::Result<Self> {
         let mut stream = dial(address).await?;
         let versions = wire::decode_api_versions_response(
-            call(&mut stream, API_VERSIONS_API_KEY, 0, &[]).await?,
+            send_request(&mut stream, API_VERSIONS_API_KEY, 0, &[]).await?,
         )?;
-        Ok(Self { stream, versions })
+        Ok(Self {
+            stream,
+            api_versions: versions,
+        })
     }
 }
 
 /// Sends a request, and returns the body of its response.
-async fn call(
+async fn send_request(
     stream: &mut TcpStream,
     api_key: i16,
     version: i16,
@@ -218,7 +233,12 @@ async fn call(
 ) -> io::Result<Bytes> {
     let correlation_id = i32::from(rand::random::<u16>());
     stream
-        .write_all(&wire::frame(api_key, version, correlation_id, body))
+        .write_all(&wire::encode_request_frame(
+            api_key,
+            version,
+            correlation_id,
+            body,
+        ))
         .await?;
     let response_len = stream.read_u32().await? as usize;
     if !(4..=RESPONSE_BYTES_MAX).contains(&response_len)

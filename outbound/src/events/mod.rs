@@ -9,9 +9,9 @@ mod nats;
 pub mod webhook;
 
 use bytes::Bytes;
-use connections::Pool;
-use kafka::Kafka;
-use nats::Nats;
+use connections::ConnectionPool;
+use kafka::KafkaProducer;
+use nats::NatsPublisher;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
@@ -92,7 +92,7 @@ pub enum EventsConfigError {
     #[error("events: duplicate target name {0:?}")]
     DuplicateName(String),
     #[error("events: invalid URL {0:?}: must start with http:// or https://")]
-    Url(String),
+    InvalidUrl(String),
     #[error(
         "events: the token for {0:?} contains characters that are not allowed in an HTTP header"
     )]
@@ -132,8 +132,8 @@ impl SendError {
 
 enum Sender {
     Webhook(Webhook),
-    Nats(Pool<Nats>),
-    Kafka(Kafka),
+    Nats(ConnectionPool<NatsPublisher>),
+    Kafka(KafkaProducer),
 }
 
 /// The gateway's configured event targets. Connections are opened on demand.
@@ -158,8 +158,12 @@ impl EventTargets {
                     address,
                     subject,
                     jetstream,
-                } => Sender::Nats(Pool::new(Nats::new(address, subject, jetstream))),
-                EventTarget::Kafka { brokers, topic } => Sender::Kafka(Kafka::new(brokers, topic)),
+                } => Sender::Nats(ConnectionPool::new(NatsPublisher::new(
+                    address, subject, jetstream,
+                ))),
+                EventTarget::Kafka { brokers, topic } => {
+                    Sender::Kafka(KafkaProducer::new(brokers, topic))
+                }
             };
             if targets
                 .insert(name.clone(), (target.kind(), sender))
@@ -201,21 +205,26 @@ impl EventTargets {
 
     /// Delivers a message to the named target. Messages with the same key stay in order, provided
     /// that the caller sends each one only after the previous one was delivered.
-    pub async fn send(&self, name: &str, key: &str, message: Bytes) -> Result<(), SendError> {
-        let Some((_, sender)) = self.targets.get(name) else {
+    pub async fn send(
+        &self,
+        target_name: &str,
+        ordering_key: &str,
+        message: Bytes,
+    ) -> Result<(), SendError> {
+        let Some((_, sender)) = self.targets.get(target_name) else {
             return Err(SendError::new(format!(
-                "the gateway's configuration has no target {name:?}"
+                "the gateway's configuration has no target {target_name:?}"
             )));
         };
         match sender {
-            Sender::Webhook(webhook) => with_timeout(webhook.send(message)).await,
+            Sender::Webhook(webhook) => with_send_timeout(webhook.send(message)).await,
             Sender::Nats(nats) => nats.send(&message).await,
-            Sender::Kafka(kafka) => kafka.send(key, message).await,
+            Sender::Kafka(kafka) => kafka.send(ordering_key, message).await,
         }
     }
 }
 
-async fn with_timeout<T>(
+async fn with_send_timeout<T>(
     future: impl Future<Output = Result<T, SendError>>,
 ) -> Result<T, SendError> {
     let send_timeout = SEND_TIMEOUT.scaled();
@@ -275,7 +284,7 @@ mod tests {
         for url in ["ftp://h/", "h", "/path"] {
             assert_eq!(
                 config_error(&["a"], url),
-                Some(EventsConfigError::Url(url.into()))
+                Some(EventsConfigError::InvalidUrl(url.into()))
             );
         }
     }

@@ -28,7 +28,7 @@ const DEFAULT_PORT: u16 = 4222;
 /// Maximum size of a protocol line or reply.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
-pub(super) struct Nats {
+pub(super) struct NatsPublisher {
     /// Server URLs, separated by commas.
     urls: String,
     subject: String,
@@ -75,7 +75,7 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 pub(super) struct Connection {
     stream: BufReader<Box<dyn Stream>>,
     /// The prefix of the reply subjects on which JetStream sends its acknowledgements.
-    inbox: String,
+    inbox_prefix: String,
 }
 
 enum Response {
@@ -90,7 +90,7 @@ enum Response {
     Denied(String),
 }
 
-impl Nats {
+impl NatsPublisher {
     pub(super) fn new(urls: String, subject: String, uses_jetstream: bool) -> Self {
         Self {
             urls,
@@ -130,32 +130,32 @@ impl Nats {
         let inbox = format!("_INBOX.{:032x}", rand::random::<u128>());
         let mut connection = Connection {
             stream: BufReader::new(stream),
-            inbox,
+            inbox_prefix: inbox,
         };
 
-        let mut options = json!({
+        let mut connect_options = json!({
             "name": "tenfour", "lang": "rust", "version": env!("CARGO_PKG_VERSION"), "protocol": 1, "verbose": false, "pedantic": false,
             "tls_required": uses_tls, "headers": info.headers, "no_responders": info.headers,
         });
         let decode = |text: &str| percent_decode(text, false).unwrap_or_else(|| text.to_owned());
         match credentials.map(|text| text.split_once(':').ok_or(text)) {
             Some(Ok((user, password))) => {
-                options["user"] = decode(user).into();
-                options["pass"] = decode(password).into();
+                connect_options["user"] = decode(user).into();
+                connect_options["pass"] = decode(password).into();
             }
-            Some(Err(token)) => options["auth_token"] = decode(token).into(),
+            Some(Err(token)) => connect_options["auth_token"] = decode(token).into(),
             None => {}
         }
         // Subscribe to acknowledgements before publishing anything, so that connecting fails if the
         // gateway lacks permission to subscribe. Otherwise JetStream would store every event, but
         // the gateway would never see the acknowledgement and would retry indefinitely.
         let subscribe_command = if self.uses_jetstream {
-            format!("SUB {}.* 1\r\n", connection.inbox)
+            format!("SUB {}.* 1\r\n", connection.inbox_prefix)
         } else {
             String::new()
         };
         connection
-            .write(format!("CONNECT {options}\r\n{subscribe_command}PING\r\n").as_bytes())
+            .write(format!("CONNECT {connect_options}\r\n{subscribe_command}PING\r\n").as_bytes())
             .await?;
         connection
             .wait_for_pong()
@@ -165,16 +165,20 @@ impl Nats {
         // A discovered server inherits this server's `tls_name` for certificate verification,
         // because NATS advertises servers by IP address, and certificates rarely contain IP
         // addresses.
-        let to_server = |address| Server {
+        let to_discovered_server = |address| Server {
             address,
             ..server.clone()
         };
-        *self.discovered_servers.lock() = info.connect_urls.into_iter().map(to_server).collect();
+        *self.discovered_servers.lock() = info
+            .connect_urls
+            .into_iter()
+            .map(to_discovered_server)
+            .collect();
         Ok(connection)
     }
 }
 
-impl Protocol for Nats {
+impl Protocol for NatsPublisher {
     type Connection = Connection;
     type Message = Bytes;
 
@@ -224,20 +228,20 @@ impl Protocol for Nats {
                 .await?;
             return connection.wait_for_pong().await;
         }
-        let reply_to = format!("{}.{}", connection.inbox, rand::random::<u64>());
+        let reply_to = format!("{}.{}", connection.inbox_prefix, rand::random::<u64>());
         let pub_command = format!("PUB {subject} {reply_to} {payload_len}\r\n");
         connection
             .write(&[pub_command.as_bytes(), message, b"\r\n"].concat())
             .await?;
         loop {
-            match connection.read().await? {
+            match connection.read_response().await? {
                 Response::Denied(error) => return Ok(Err(SendError::new(error))),
                 Response::Message {
                     subject,
                     headers,
                     payload,
                 } if subject == reply_to => {
-                    return Ok(check_ack(&headers, &payload));
+                    return Ok(check_jetstream_ack(&headers, &payload));
                 }
                 Response::Message { .. } | Response::Pong => {}
             }
@@ -286,7 +290,7 @@ impl Connection {
 
     async fn wait_for_pong(&mut self) -> io::Result<Result<(), SendError>> {
         loop {
-            match self.read().await? {
+            match self.read_response().await? {
                 Response::Pong => return Ok(Ok(())),
                 Response::Denied(error) => return Ok(Err(SendError::new(error))),
                 Response::Message { .. } => {}
@@ -295,7 +299,7 @@ impl Connection {
     }
 
     /// Reads the next response, and replies to any server pings that precede it.
-    async fn read(&mut self) -> io::Result<Response> {
+    async fn read_response(&mut self) -> io::Result<Response> {
         loop {
             let line = read_line(&mut self.stream).await?;
             let malformed_response_error = || {
@@ -362,7 +366,7 @@ async fn read_line<S: AsyncRead + Unpin>(stream: &mut BufReader<S>) -> io::Resul
     Ok(line.trim_end().to_owned())
 }
 
-fn check_ack(headers: &[u8], payload: &[u8]) -> Result<(), SendError> {
+fn check_jetstream_ack(headers: &[u8], payload: &[u8]) -> Result<(), SendError> {
     if headers.starts_with(b"NATS/1.0 503") {
         return Err(SendError::new(
             "no JetStream stream stores the configured NATS subject",

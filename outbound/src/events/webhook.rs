@@ -1,7 +1,7 @@
 //! Delivers events to a webhook as HTTP POST requests.
 
 use super::{EventsConfigError, SendError, Token};
-use crate::http_client::{HttpClient, Options};
+use crate::http_client::{HttpClient, HttpClientOptions};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue, USER_AGENT};
@@ -31,7 +31,7 @@ impl Webhook {
             Ok::<_, hyper::header::InvalidHeaderValue>(value)
         });
         Ok(Self {
-            url: parsed_url.ok_or_else(|| EventsConfigError::Url(url.to_owned()))?,
+            url: parsed_url.ok_or_else(|| EventsConfigError::InvalidUrl(url.to_owned()))?,
             authorization: authorization
                 .transpose()
                 .map_err(|_| EventsConfigError::Token(url.to_owned()))?,
@@ -52,7 +52,8 @@ impl Webhook {
         let http_client = match self.http_client.get() {
             Some(http_client) => http_client,
             None => {
-                let http_client = HttpClient::new(Options::default()).map_err(SendError::new)?;
+                let http_client =
+                    HttpClient::new(HttpClientOptions::default()).map_err(SendError::new)?;
                 self.http_client.get_or_init(|| http_client)
             }
         };

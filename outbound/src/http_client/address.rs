@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv6Addr};
 /// The IPv6 address of EC2's instance metadata service. The IPv4 address needs no constant, because
 /// it is link-local.
 const EC2_METADATA_ADDRESS: Ipv6Addr = Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254);
-const LOCAL_HOST_NAMES: [&str; 4] = [
+const HOST_RELATIVE_NAMES: [&str; 4] = [
     "localhost",
     "instance-data",
     "metadata",
@@ -32,7 +32,7 @@ pub fn port(uri: &Uri) -> u16 {
 
 /// Whether an address is loopback, link-local, unspecified (including all of `0.0.0.0/8`),
 /// broadcast, or EC2's instance metadata service.
-pub fn is_local(address: IpAddr) -> bool {
+pub fn is_host_relative(address: IpAddr) -> bool {
     match address.to_canonical() {
         IpAddr::V4(address) => {
             address.is_loopback()
@@ -51,10 +51,10 @@ pub fn is_local(address: IpAddr) -> bool {
 
 /// Whether the URL's host is a name or address whose meaning depends on the machine that connects.
 /// Does not resolve the name, because DNS is often unavailable on machines behind a proxy.
-pub(super) fn is_local_host(uri: &Uri) -> bool {
+pub(super) fn has_host_relative_host(uri: &Uri) -> bool {
     let host = host(uri).trim_end_matches('.').to_ascii_lowercase();
     match host.parse() {
-        Ok(address) => is_local(address),
-        Err(_) => LOCAL_HOST_NAMES.contains(&host.as_str()) || host.ends_with(".localhost"),
+        Ok(address) => is_host_relative(address),
+        Err(_) => HOST_RELATIVE_NAMES.contains(&host.as_str()) || host.ends_with(".localhost"),
     }
 }

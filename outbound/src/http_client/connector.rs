@@ -2,7 +2,7 @@
 //! TLS is layered on top of this stream, so the server's certificate is verified end to end even
 //! through a proxy.
 
-use super::address::{is_local, is_local_host};
+use super::address::{has_host_relative_host, is_host_relative};
 use hyper::Uri;
 use hyper::rt::{Read, ReadBufCursor, Write};
 use hyper_util::client::legacy::connect::proxy::Tunnel;
@@ -41,38 +41,43 @@ pub(super) fn root_cause<'a>(mut error: &'a (dyn Error + 'static)) -> &'a (dyn E
 }
 
 pub(super) fn proxy_for(proxies: &Matcher, uri: &Uri) -> Option<Intercept> {
-    proxies.intercept(uri).filter(|_| !is_local_host(uri))
+    proxies
+        .intercept(uri)
+        .filter(|_| !has_host_relative_host(uri))
 }
 
 #[derive(Clone)]
 pub(super) struct Connector {
     pub(super) proxies: Arc<Matcher>,
     /// If set, the only addresses to connect to. The URL's host is then not resolved.
-    pub(super) addresses: Option<Arc<[SocketAddr]>>,
+    pub(super) pinned_addresses: Option<Arc<[SocketAddr]>>,
     pub(super) connect_timeout: Option<Duration>,
 }
 
 impl Connector {
     pub(super) fn proxy_for(&self, uri: &Uri) -> Option<Intercept> {
-        let addresses = self.addresses.as_deref().unwrap_or_default();
-        proxy_for(&self.proxies, uri)
-            .filter(|_| !addresses.iter().any(|address| is_local(address.ip())))
+        let addresses = self.pinned_addresses.as_deref().unwrap_or_default();
+        proxy_for(&self.proxies, uri).filter(|_| {
+            !addresses
+                .iter()
+                .any(|address| is_host_relative(address.ip()))
+        })
     }
 
     /// Whether a proxied request needs a `CONNECT` tunnel, which is the case for HTTPS and whenever
     /// `addresses` is set. Other requests are sent to the proxy for forwarding, because proxies
     /// usually allow tunnels only to port 443.
     pub(super) fn needs_tunnel(&self, uri: &Uri) -> bool {
-        self.addresses.is_some() || uri.scheme_str() == Some("https")
+        self.pinned_addresses.is_some() || uri.scheme_str() == Some("https")
     }
 
     pub(super) async fn connect(
         &self,
         uri: Uri,
         proxy: Option<&Intercept>,
-    ) -> Result<Stream, BoxError> {
-        let Some(addresses) = &self.addresses else {
-            return self.open(uri, proxy).await;
+    ) -> Result<ProxyAwareStream, BoxError> {
+        let Some(addresses) = &self.pinned_addresses else {
+            return self.open_stream(uri, proxy).await;
         };
         let mut last_error = BoxError::from("the host name did not resolve to any address");
         for address in addresses.iter() {
@@ -82,7 +87,7 @@ impl Connector {
                     connect_timeout / addresses.len() as u32
                 });
             let address_uri: Uri = format!("http://{address}").parse()?;
-            match timeout(per_address_timeout, self.open(address_uri, proxy)).await {
+            match timeout(per_address_timeout, self.open_stream(address_uri, proxy)).await {
                 Ok(Ok(stream)) => return Ok(stream),
                 Ok(Err(error)) => last_error = error,
                 Err(elapsed) => last_error = io::Error::from(elapsed).into(),
@@ -91,14 +96,18 @@ impl Connector {
         Err(last_error)
     }
 
-    async fn open(&self, destination: Uri, proxy: Option<&Intercept>) -> Result<Stream, BoxError> {
+    async fn open_stream(
+        &self,
+        destination: Uri,
+        proxy: Option<&Intercept>,
+    ) -> Result<ProxyAwareStream, BoxError> {
         let mut tcp_connector = HttpConnector::new();
         tcp_connector.enforce_http(false);
         tcp_connector.set_connect_timeout(self.connect_timeout);
         let Some(proxy) = proxy else {
-            return Ok(Stream {
+            return Ok(ProxyAwareStream {
                 io: tcp_connector.call(destination).await?,
-                is_forwarded: false,
+                is_to_forwarding_proxy: false,
             });
         };
         if proxy.uri().scheme_str() != Some("http") {
@@ -121,14 +130,17 @@ impl Connector {
             proxy: proxy.uri().clone(),
             error,
         })?;
-        Ok(Stream { io, is_forwarded })
+        Ok(ProxyAwareStream {
+            io,
+            is_to_forwarding_proxy: is_forwarded,
+        })
     }
 }
 
 impl Service<Uri> for Connector {
-    type Response = Stream;
+    type Response = ProxyAwareStream;
     type Error = BoxError;
-    type Future = Pin<Box<dyn Future<Output = Result<Stream, BoxError>> + Send>>;
+    type Future = Pin<Box<dyn Future<Output = Result<ProxyAwareStream, BoxError>> + Send>>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
         Poll::Ready(Ok(()))
@@ -142,18 +154,18 @@ impl Service<Uri> for Connector {
 
 /// A TCP stream that tells hyper whether its peer is a forwarding proxy. Requests to such a proxy
 /// must carry absolute URLs.
-pub(super) struct Stream {
+pub(super) struct ProxyAwareStream {
     io: TokioIo<TcpStream>,
-    is_forwarded: bool,
+    is_to_forwarding_proxy: bool,
 }
 
-impl Connection for Stream {
+impl Connection for ProxyAwareStream {
     fn connected(&self) -> Connected {
-        self.io.connected().proxy(self.is_forwarded)
+        self.io.connected().proxy(self.is_to_forwarding_proxy)
     }
 }
 
-impl Read for Stream {
+impl Read for ProxyAwareStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -163,7 +175,7 @@ impl Read for Stream {
     }
 }
 
-impl Write for Stream {
+impl Write for ProxyAwareStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

@@ -10,7 +10,7 @@ mod connector;
 #[cfg(test)]
 mod tests;
 
-pub use address::{host, is_local, port};
+pub use address::{host, is_host_relative, port};
 
 use crate::tls_client::{self, TlsClientError};
 use bytes::Bytes;
@@ -34,7 +34,7 @@ static PROXIES: LazyLock<Arc<Matcher>> =
 
 /// Settings of an [`HttpClient`].
 #[derive(Clone, Default)]
-pub struct Options<'a> {
+pub struct HttpClientOptions<'a> {
     /// A PEM file of CA certificates to trust instead of the system's root certificates.
     pub ca_file: Option<&'a Path>,
     /// If set, the client connects only to these addresses and does not resolve the URL's host.
@@ -61,19 +61,22 @@ where
 {
     /// Creates a client. Blocks while reading the CA certificates. Connections are opened on
     /// demand.
-    pub fn new(options: Options<'_>) -> Result<Self, TlsClientError> {
+    pub fn new(options: HttpClientOptions<'_>) -> Result<Self, TlsClientError> {
         Self::with_proxies(options, PROXIES.clone())
     }
 
-    fn with_proxies(options: Options<'_>, proxies: Arc<Matcher>) -> Result<Self, TlsClientError> {
-        let Options {
+    fn with_proxies(
+        options: HttpClientOptions<'_>,
+        proxies: Arc<Matcher>,
+    ) -> Result<Self, TlsClientError> {
+        let HttpClientOptions {
             ca_file,
             addresses,
             connect_timeout,
         } = options;
         let connector = Connector {
             proxies,
-            addresses: addresses.map(Arc::from),
+            pinned_addresses: addresses.map(Arc::from),
             connect_timeout,
         };
         let https_connector =

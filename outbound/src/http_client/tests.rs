@@ -9,10 +9,10 @@ use tokio_rustls::rustls::crypto::aws_lc_rs::default_provider;
 use tokio_rustls::rustls::pki_types::PrivatePkcs8KeyDer;
 
 /// The `Proxy-Authorization` value for `user:secret`, lowercased like the request heads that
-/// `respond` returns.
+/// `respond_to_request` returns.
 const PROXY_CREDENTIALS: &str = "basic dxnlcjpzzwnyzxq=";
 
-fn client(options: Options<'_>, env_vars: &[(&str, &str)]) -> HttpClient {
+fn client_with_env(options: HttpClientOptions<'_>, env_vars: &[(&str, &str)]) -> HttpClient {
     let read_env = |name: &str| {
         env_vars
             .iter()
@@ -23,14 +23,17 @@ fn client(options: Options<'_>, env_vars: &[(&str, &str)]) -> HttpClient {
 }
 
 /// Binds a listener for a mock proxy. Returns the listener and its URL, which includes a password.
-async fn listen() -> (TcpListener, String) {
+async fn bind_mock_proxy() -> (TcpListener, String) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://user:secret@{}", listener.local_addr().unwrap());
     (listener, url)
 }
 
 /// Reads one bodyless request, responds with `status`, and returns the request head in lower case.
-async fn respond(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), status: &str) -> String {
+async fn respond_to_request(
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    status: &str,
+) -> String {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         head.push(stream.read_u8().await.unwrap());
@@ -44,7 +47,7 @@ async fn respond(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), status: &st
 }
 
 async fn serve_one_request(listener: &TcpListener, status: &str) -> String {
-    respond(&mut listener.accept().await.unwrap().0, status).await
+    respond_to_request(&mut listener.accept().await.unwrap().0, status).await
 }
 
 async fn get(client: &HttpClient, url: &str) -> Result<u16, RequestError> {
@@ -66,23 +69,27 @@ async fn https_is_tunnelled_and_verified_end_to_end() {
         .with_no_client_auth()
         .with_single_cert(vec![certified_key.cert.der().clone()], key.into());
     let acceptor = TlsAcceptor::from(Arc::new(config.unwrap()));
-    let (proxy, proxy_url) = listen().await;
-    let client = client(
-        Options {
+    let (proxy, proxy_url) = bind_mock_proxy().await;
+    let client = client_with_env(
+        HttpClientOptions {
             ca_file: Some(ca_file.path()),
-            ..Options::default()
+            ..HttpClientOptions::default()
         },
         &[("HTTPS_PROXY", &proxy_url)],
     );
     // The mock proxy also acts as the destination server inside the tunnel.
-    let serve = async || {
+    let serve_tunnel = async || {
         let (mut stream, _) = proxy.accept().await.unwrap();
-        let connect_head = respond(&mut stream, "200 OK").await;
+        let connect_head = respond_to_request(&mut stream, "200 OK").await;
         let mut stream = acceptor.accept(stream).await.ok()?;
-        Some((connect_head, respond(&mut stream, "204 No Content").await))
+        Some((
+            connect_head,
+            respond_to_request(&mut stream, "204 No Content").await,
+        ))
     };
 
-    let (request_heads, status) = tokio::join!(serve(), get(&client, "https://service.invalid/a"));
+    let (request_heads, status) =
+        tokio::join!(serve_tunnel(), get(&client, "https://service.invalid/a"));
     let (connect_head, request_head) = request_heads.unwrap();
     assert_eq!(status.unwrap(), 204);
     assert!(
@@ -95,7 +102,8 @@ async fn https_is_tunnelled_and_verified_end_to_end() {
         "{request_head}"
     );
 
-    let (request_heads, status) = tokio::join!(serve(), get(&client, "https://other.invalid/a"));
+    let (request_heads, status) =
+        tokio::join!(serve_tunnel(), get(&client, "https://other.invalid/a"));
     assert!(
         request_heads.is_none() && status.is_err(),
         "a certificate for another host name must be rejected"
@@ -104,8 +112,8 @@ async fn https_is_tunnelled_and_verified_end_to_end() {
 
 #[tokio::test]
 async fn http_is_forwarded_with_an_absolute_url() {
-    let (proxy, proxy_url) = listen().await;
-    let client = client(Options::default(), &[("http_proxy", &proxy_url)]);
+    let (proxy, proxy_url) = bind_mock_proxy().await;
+    let client = client_with_env(HttpClientOptions::default(), &[("http_proxy", &proxy_url)]);
     let (head, status) = tokio::join!(
         serve_one_request(&proxy, "204 No Content"),
         get(&client, "http://service.invalid/a?b")
@@ -119,8 +127,8 @@ async fn http_is_forwarded_with_an_absolute_url() {
 
 #[tokio::test]
 async fn loopback_bypasses_the_proxy_and_gets_no_credentials() {
-    let ((_proxy, proxy_url), (server, _)) = (listen().await, listen().await);
-    let client = client(Options::default(), &[("HTTP_PROXY", &proxy_url)]);
+    let ((_proxy, proxy_url), (server, _)) = (bind_mock_proxy().await, bind_mock_proxy().await);
+    let client = client_with_env(HttpClientOptions::default(), &[("HTTP_PROXY", &proxy_url)]);
     let server_url = format!("http://{}/a", server.local_addr().unwrap());
     let (head, status) = tokio::join!(
         serve_one_request(&server, "204 No Content"),
@@ -135,13 +143,13 @@ async fn loopback_bypasses_the_proxy_and_gets_no_credentials() {
 
 #[tokio::test]
 async fn tunnel_is_requested_to_pinned_address() {
-    let ((proxy, proxy_url), (server, _)) = (listen().await, listen().await);
+    let ((proxy, proxy_url), (server, _)) = (bind_mock_proxy().await, bind_mock_proxy().await);
     let address = server.local_addr().unwrap();
-    let options = Options {
+    let options = HttpClientOptions {
         addresses: Some(vec![address]),
-        ..Options::default()
+        ..HttpClientOptions::default()
     };
-    let connector = client(options, &[("HTTPS_PROXY", &proxy_url)]).connector;
+    let connector = client_with_env(options, &[("HTTPS_PROXY", &proxy_url)]).connector;
     let uri = Uri::from_static("https://service.invalid/");
     assert!(
         connector.proxy_for(&uri).is_none(),
@@ -162,15 +170,16 @@ async fn tunnel_is_requested_to_pinned_address() {
 
 #[tokio::test]
 async fn proxy_errors_name_the_proxy_without_its_password() {
-    let (proxy, proxy_url) = listen().await;
+    let (proxy, proxy_url) = bind_mock_proxy().await;
     let address = proxy.local_addr().unwrap().to_string();
-    let denied_client = client(Options::default(), &[("HTTPS_PROXY", &proxy_url)]);
+    let denied_client =
+        client_with_env(HttpClientOptions::default(), &[("HTTPS_PROXY", &proxy_url)]);
     let (_, denied_result) = tokio::join!(
         serve_one_request(&proxy, "403 Forbidden"),
         get(&denied_client, "https://service.invalid/")
     );
-    let socks_client = client(
-        Options::default(),
+    let socks_client = client_with_env(
+        HttpClientOptions::default(),
         &[("HTTPS_PROXY", &proxy_url.replace("http:", "socks5:"))],
     );
     for result in [

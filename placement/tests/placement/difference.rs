@@ -63,7 +63,7 @@ fn map() -> impl Strategy<Value = ClusterMap> {
             nodes,
             disks,
             groups,
-            node_losses: 0,
+            target_node_tolerance: 0,
         })
 }
 

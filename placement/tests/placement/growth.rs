@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use tenfour_placement::{
-    ClusterMap, Disk, DiskState, Node, NodeState, default_group_count, diff, extra_moves,
-    next_moves, node_tolerance, plan, refill,
+    ClusterMap, Disk, DiskState, Node, NodeState, default_group_count, diff, moves_beyond_limit,
+    next_moves, node_tolerance, plan, reassign_lost_slots,
 };
 use tenfour_types::{DiskId, Epoch, NodeId, Shape};
 
@@ -69,7 +69,7 @@ fn rebalance_in_batches(
     loop {
         let moves = next_moves(map, max_concurrent);
         if moves.next.is_empty() {
-            assert_eq!(moves.remaining, 0, "the remaining moves never start");
+            assert_eq!(moves.unstarted_count, 0, "the remaining moves never start");
             return (move_count, batch_count);
         }
         assert!(
@@ -177,10 +177,10 @@ fn drain_moves_few_slots_other_than_those_of_the_drained_node() {
 }
 
 #[test]
-fn unadmitted_disks_and_down_nodes_get_no_slots() {
+fn held_disks_and_down_nodes_get_no_slots() {
     let mut map = cluster(14, 1);
     add_node(&mut map, 14, 0, DiskState::Held);
-    assert_eq!(next_moves(&map, 100).remaining, 0);
+    assert_eq!(next_moves(&map, 100).unstarted_count, 0);
     map.disks
         .get_mut(&DiskId(14))
         .expect("the disk should be in the map")
@@ -190,7 +190,10 @@ fn unadmitted_disks_and_down_nodes_get_no_slots() {
         .expect("the node should be in the map")
         .state = NodeState::Down;
     let moves = next_moves(&map, 100);
-    assert!(moves.remaining > 0 && moves.next.is_empty(), "{moves:?}");
+    assert!(
+        moves.unstarted_count > 0 && moves.next.is_empty(),
+        "{moves:?}"
+    );
 }
 
 #[test]
@@ -223,11 +226,11 @@ fn stuck_slots_do_not_block_other_moves() {
     for group in map.groups.iter_mut().take(max_concurrent) {
         group.slots[0].sources = vec![group.slots[1].disk];
     }
-    let stuck_count = map.slots_moving();
+    let stuck_count = map.moving_slot_count();
     (14..16).for_each(|node| add_node(&mut map, node, 0, DiskState::Up));
     assert_eq!(next_moves(&map, max_concurrent).next, []);
     for _ in 0..100 {
-        for slot_move in extra_moves(&map, max_concurrent).next {
+        for slot_move in moves_beyond_limit(&map, max_concurrent).next {
             assert!(
                 slot_move.to >= DiskId(14),
                 "move to a disk that already has many incoming slots: {slot_move:?}"
@@ -237,7 +240,7 @@ fn stuck_slots_do_not_block_other_moves() {
             map.groups[slot_move.group.0 as usize].slots[slot_move.index.get()] = slot;
         }
     }
-    let extra_count = map.slots_moving() - stuck_count;
+    let extra_count = map.moving_slot_count() - stuck_count;
     assert!(
         (2..max_concurrent / 2).contains(&extra_count),
         "{extra_count} moving slots in addition to the stuck ones"
@@ -258,7 +261,11 @@ fn weight_or_rack_change_moves_few_slots() {
         slots_after * 10 < slots_before * 7,
         "{slots_before} slots became {slots_after}"
     );
-    assert_near_minimum(move_count, slots_before - slots_after, "after halving one disk's weight");
+    assert_near_minimum(
+        move_count,
+        slots_before - slots_after,
+        "after halving one disk's weight",
+    );
     let mut map = cluster(30, 3);
     map.nodes
         .get_mut(&NodeId(4))
@@ -286,7 +293,7 @@ fn refill_after_node_loss_moves_only_the_lost_slots() {
             .get_mut(&NodeId(3))
             .expect("the node should be in the map")
             .state = NodeState::Out;
-        let refilled_groups = refill(&map.groups, &map);
+        let refilled_groups = reassign_lost_slots(&map.groups, &map);
         let moves = diff(&map.groups, &refilled_groups);
         assert_eq!(moves.len(), slot_count, "{node_count} nodes");
         assert!(

@@ -6,7 +6,8 @@ use proptest::test_runner::RngSeed;
 use std::collections::{BTreeMap, BTreeSet};
 use tenfour_placement::{
     ClusterMap, Disk, DiskState, Node, NodeState, PlacementGroup, default_group_count, diff,
-    node_tolerance, plan, rebalance, recommended_group_count, refill, tolerance_with_even_spread,
+    node_tolerance, plan, reassign_lost_slots, rebalance, recommended_group_count,
+    tolerance_with_even_spread,
 };
 use tenfour_types::{DiskId, Epoch, Level, NodeId, PlacementGroupId, Shape, ShardIndex};
 
@@ -91,19 +92,19 @@ fn slots_per_disk(map: &ClusterMap, groups: &[PlacementGroup]) -> BTreeMap<DiskI
 /// Returns the largest relative difference between a disk's slot count and the count that its
 /// weight entitles it to.
 fn max_imbalance(map: &ClusterMap, groups: &[PlacementGroup]) -> f64 {
-    let is_usable =
+    let is_eligible =
         |disk: &Disk| disk.state == DiskState::Up && map.nodes[&disk.node].state != NodeState::Out;
     let total_weight: f64 = map
         .disks
         .values()
-        .filter(|disk| is_usable(disk))
+        .filter(|disk| is_eligible(disk))
         .map(|disk| f64::from(disk.weight))
         .sum();
     let total_slots = (groups.len() * SHARDS_PER_STRIPE) as f64;
     slots_per_disk(map, groups)
         .iter()
         .map(|(id, &slot_count)| (&map.disks[id], slot_count as f64))
-        .filter(|(disk, _)| is_usable(disk))
+        .filter(|(disk, _)| is_eligible(disk))
         .map(|(disk, slot_count)| {
             let expected_slots = total_slots * f64::from(disk.weight) / total_weight;
             (slot_count - expected_slots).abs() / expected_slots
@@ -240,34 +241,34 @@ fn slot_counts_are_proportional_to_disk_weights() {
 #[test]
 fn every_disk_shares_groups_with_nearly_every_other() {
     let mut map = build_cluster(&[1; 100], 1);
-    let min_partner_count = |map: &ClusterMap| {
-        let mut partners: BTreeMap<DiskId, BTreeSet<DiskId>> = BTreeMap::new();
+    let min_disks_sharing_a_group = |map: &ClusterMap| {
+        let mut disks_sharing_a_group: BTreeMap<DiskId, BTreeSet<DiskId>> = BTreeMap::new();
         for group in plan(map, 1024) {
             for disk in group_disks(&group) {
-                partners
+                disks_sharing_a_group
                     .entry(disk)
                     .or_default()
                     .extend(group_disks(&group));
             }
         }
-        partners
+        disks_sharing_a_group
             .values()
             .map(BTreeSet::len)
             .min()
             .expect("the plan should not be empty")
     };
     assert!(
-        min_partner_count(&map) > 90,
+        min_disks_sharing_a_group(&map) > 90,
         "equal weights: {}",
-        min_partner_count(&map)
+        min_disks_sharing_a_group(&map)
     );
     for (id, disk) in &mut map.disks {
         disk.weight = 1000 + 17 * id.0;
     }
     assert!(
-        min_partner_count(&map) > 90,
+        min_disks_sharing_a_group(&map) > 90,
         "mixed weights: {}",
-        min_partner_count(&map)
+        min_disks_sharing_a_group(&map)
     );
 }
 
@@ -452,7 +453,7 @@ fn growth_to_twenty_nodes_stays_spread_and_balanced() {
 }
 
 #[test]
-fn repeated_moves_list_each_source_once() {
+fn repeated_moves_list_each_previous_disk_once() {
     let mut map = build_cluster(&[1; 20], 1);
     let groups = plan(&map, 64);
     let first_disk = groups[0].slots[0].disk;
@@ -483,22 +484,22 @@ fn repeated_moves_list_each_source_once() {
 }
 
 #[test]
-fn slot_with_many_sources_is_not_moved_for_balance() {
+fn slot_with_many_previous_disks_is_not_moved_for_balance() {
     let mut map = build_cluster(&[1; 20], 1);
     let mut groups = plan(&map, 64);
     add_node(&mut map, 20, "rack0", 1);
-    let set_source_count = |groups: &mut Vec<PlacementGroup>, source_count: u32| {
+    let set_previous_disk_count = |groups: &mut Vec<PlacementGroup>, source_count: u32| {
         let sources: Vec<DiskId> = (100..100 + source_count).map(DiskId).collect();
         groups
             .iter_mut()
             .flat_map(|group| &mut group.slots)
             .for_each(|slot| slot.sources.clone_from(&sources));
     };
-    set_source_count(&mut groups, 4);
+    set_previous_disk_count(&mut groups, 4);
     assert_eq!(diff(&groups, &rebalance(&groups, &map)), []);
-    set_source_count(&mut groups, 3);
+    set_previous_disk_count(&mut groups, 3);
     assert!(!diff(&groups, &rebalance(&groups, &map)).is_empty());
-    set_source_count(&mut groups, 4);
+    set_previous_disk_count(&mut groups, 4);
     map.nodes
         .get_mut(&NodeId(3))
         .expect("the node should be in the map")
@@ -614,7 +615,7 @@ fn plan_matches_first_release() {
             .get_mut(&DiskId(1))
             .expect("the disk should be in the map")
             .state = DiskState::Poisoned;
-        map.groups = refill(&map.groups, &map);
+        map.groups = reassign_lost_slots(&map.groups, &map);
         let refill_digest = digest(&map.groups);
         map.disks
             .get_mut(&DiskId(1))
@@ -664,7 +665,7 @@ fn healthy_groups_are_chosen_uniformly() {
     }
     assert_eq!(
         counts_by_group.len(),
-        map.groups_at_full_width(),
+        map.healthy_group_count(),
         "every healthy group must be chosen"
     );
     let expected_count_per_group = 6400 / counts_by_group.len();
@@ -711,7 +712,7 @@ fn substitutes(
         .filter(|index| !absent_shards.contains(index))
         .map(|index| placement_group.slot(index).disk);
     let other_disks: Vec<DiskId> = staying_disks.chain(avoided_disks.iter().copied()).collect();
-    let own_disks: Vec<DiskId> = absent_shards
+    let assigned_disks: Vec<DiskId> = absent_shards
         .iter()
         .map(|index| placement_group.slot(*index).disk)
         .collect();
@@ -723,9 +724,10 @@ fn substitutes(
                     .any(|excluded_disks| excluded_disks.contains(&disk)),
             )
         };
-        map.substitutes(&other_disks, absent_shards, free_fraction, seed)
+        map.choose_substitutes(&other_disks, absent_shards, free_fraction, seed)
     };
-    choose_excluding(&[avoided_disks, &own_disks]).or_else(|| choose_excluding(&[avoided_disks]))
+    choose_excluding(&[avoided_disks, &assigned_disks])
+        .or_else(|| choose_excluding(&[avoided_disks]))
 }
 
 #[test]
@@ -842,7 +844,7 @@ fn new_stripes_use_new_nodes_before_slots_move() {
                 .map(|index| stripe_disks[index.get()])
                 .collect();
             let substitutes = map
-                .substitutes(&staying_disks, &crowded_shards, |_| 1, 7)
+                .choose_substitutes(&staying_disks, &crowded_shards, |_| 1, 7)
                 .expect("substitutes exist");
             substitutes
                 .into_iter()
@@ -988,7 +990,7 @@ proptest! {
         let absent_shards: Vec<ShardIndex> = ShardIndex::all().filter(|index| !has_space(stripe_disks[index.get()])).collect();
         let staying_disks: Vec<DiskId> = stripe_disks.iter().copied().filter(|disk| has_space(*disk)).collect();
         let nodes_with_space: BTreeSet<_> = map.disks.keys().filter(|disk| has_space(**disk)).map(|disk| map.node_of(*disk)).collect();
-        match map.substitutes(&staying_disks, &absent_shards, |disk| u64::from(has_space(disk)), seed) {
+        match map.choose_substitutes(&staying_disks, &absent_shards, |disk| u64::from(has_space(disk)), seed) {
             None => prop_assert!(nodes_with_space.is_empty()),
             Some(substitutes) => {
                 substitutes.into_iter().for_each(|(index, disk)| stripe_disks[index.get()] = disk);

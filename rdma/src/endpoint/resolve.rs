@@ -37,7 +37,7 @@ enum LookupError {
 
 /// The latest lookup of a name, and its last known addresses.
 struct CacheEntry {
-    lookup: watch::Receiver<Option<LookupResult>>,
+    lookup_result_rx: watch::Receiver<Option<LookupResult>>,
     cached_addresses: Vec<IpAddr>,
 }
 
@@ -122,7 +122,7 @@ fn listen_addresses_on_host(
     name: &str,
     addresses: Vec<IpAddr>,
 ) -> io::Result<Vec<IpAddr>> {
-    let short_hostname = |name: &str| {
+    let first_label = |name: &str| {
         name.split('.')
             .next()
             .unwrap_or_default()
@@ -130,7 +130,7 @@ fn listen_addresses_on_host(
     };
     let first_address = addresses.first().copied();
     reachable_addresses(name, addresses).or_else(|error| {
-        if short_hostname(local_hostname) != short_hostname(name) {
+        if first_label(local_hostname) != first_label(name) {
             return Err(error);
         }
         let wildcard: IpAddr = match first_address {
@@ -207,10 +207,11 @@ fn join_or_start_lookup<F: Future<Output = LookupResult> + Send + 'static>(
         .unwrap_or_default();
     // A lookup whose tokio runtime has shut down will never finish, so it does not count as
     // running.
-    let is_running =
-        |entry: &&CacheEntry| entry.lookup.borrow().is_none() && entry.lookup.has_changed().is_ok();
+    let is_running = |entry: &&CacheEntry| {
+        entry.lookup_result_rx.borrow().is_none() && entry.lookup_result_rx.has_changed().is_ok()
+    };
     if let Some(entry) = entry.filter(is_running) {
-        return (entry.lookup.clone(), cached_addresses);
+        return (entry.lookup_result_rx.clone(), cached_addresses);
     }
     let (sender, receiver) = watch::channel(None);
     if cache.len() >= CACHE_ENTRIES_MAX {
@@ -219,7 +220,7 @@ fn join_or_start_lookup<F: Future<Output = LookupResult> + Send + 'static>(
     cache.insert(
         name.to_owned(),
         CacheEntry {
-            lookup: receiver.clone(),
+            lookup_result_rx: receiver.clone(),
             cached_addresses: cached_addresses.clone(),
         },
     );
@@ -239,7 +240,7 @@ mod tests {
     use super::*;
     use tokio::net::TcpListener;
 
-    fn host(text: &str) -> HostName {
+    fn parse_host_name(text: &str) -> HostName {
         match text.parse() {
             Ok(HostPort::Name(name)) => name,
             other => panic!("expected a host name, got {other:?}"),
@@ -299,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn loopback_hostname_listens_on_all_addresses() {
+    fn own_hostname_resolving_to_loopback_listens_on_all_addresses() {
         let [loopback, loopback_v6, own_address]: [IpAddr; 3] =
             ["127.0.1.1", "::1", "10.0.0.5"].map(|text| text.parse().unwrap());
         let listen_addresses = |name: &str, addresses: &[IpAddr]| {
@@ -329,7 +330,7 @@ mod tests {
 
     #[tokio::test]
     async fn failed_lookup_falls_back_to_cached_address() {
-        let name = host("host-that-moves:9101");
+        let name = parse_host_name("host-that-moves:9101");
         let test_address = |last_octet| IpAddr::from([10, 0, 0, last_octet]);
         let resolve_with_mock_result =
             async |result: LookupResult| resolve_with(&name, |_| async { result }).await;

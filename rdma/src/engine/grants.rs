@@ -23,12 +23,12 @@
 mod handles;
 
 pub use handles::{DeviceGrant, Grant, Open, ReadGrant, SealedBuffer};
-pub(crate) use handles::{grant_device, grant_read, grant_write, random_key};
+pub(crate) use handles::{grant_gpu_memory, grant_read, grant_write, random_key};
 
 use super::guard::{Permission, RevocationHandle};
 use crate::config::GRANTS_MAX;
 use crate::memory::{Buffer, Frozen, Keepalive};
-use crate::wire::payload::{EncryptedWrite, WriteKey, WriteNotice};
+use crate::wire::payload::{EncryptedWrite, WriteDecryptionKey, WriteNotice};
 use crate::{GrantError, OperationError, Remote};
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -57,11 +57,11 @@ pub(crate) struct GrantTable {
 
 #[derive(Default)]
 struct State {
-    entries: HashMap<u64, Entry>,
+    entries_by_key: HashMap<u64, GrantEntry>,
     is_closed: bool,
 }
 
-struct Entry {
+struct GrantEntry {
     address: u64,
     bytes: u32,
     /// `None` if the grant has no time limit.
@@ -73,7 +73,7 @@ struct Entry {
     encrypted_writes: Vec<EncryptedWrite>,
 }
 
-impl Entry {
+impl GrantEntry {
     fn has_expired(&self, now: Instant) -> bool {
         self.expires_at.is_some_and(|expires_at| expires_at <= now)
     }
@@ -157,15 +157,15 @@ impl GrantTable {
             GrantKey::Fixed(key) => (Some(key), None),
         };
         let mut state = self.state.lock();
-        let error = match (state.is_closed, state.entries.len()) {
+        let error = match (state.is_closed, state.entries_by_key.len()) {
             (true, _) => GrantError::Disconnected,
             (false, GRANTS_MAX..) => GrantError::TooMany,
             _ => loop {
                 let key = device_key.unwrap_or_else(rand::random::<u64>);
-                match state.entries.entry(key) {
-                    MapEntry::Vacant(slot) => {
+                match state.entries_by_key.entry(key) {
+                    MapEntry::Vacant(vacant_entry) => {
                         let revocation = permission.map(RevocationHandle::new);
-                        slot.insert(Entry {
+                        vacant_entry.insert(GrantEntry {
                             address,
                             bytes,
                             expires_at,
@@ -223,8 +223,8 @@ impl GrantTable {
                     range,
                 })
             }
-            other_memory => {
-                entry.memory = other_memory;
+            unwritable_memory => {
+                entry.memory = unwritable_memory;
                 Err(OperationError::RemoteAccess)
             }
         }
@@ -254,10 +254,10 @@ impl GrantTable {
     pub(crate) fn record_encrypted_write(
         &self,
         notice: &WriteNotice,
-        write_key: WriteKey,
+        write_key: WriteDecryptionKey,
     ) -> Result<(), OperationError> {
         let mut state = self.state.lock();
-        let Some(entry) = state.entries.get_mut(&notice.key) else {
+        let Some(entry) = state.entries_by_key.get_mut(&notice.key) else {
             return Ok(());
         };
         let offset = notice.address.checked_sub(entry.address);
@@ -284,7 +284,7 @@ impl GrantTable {
         let now = Instant::now();
         let state = self.state.lock();
         let grants_with_expiry = state
-            .entries
+            .entries_by_key
             .values()
             .filter_map(|entry| Some((entry.expires_at?, entry.revocation.as_ref()?)));
         let (expired_grants, live_grants): (Vec<_>, Vec<_>) = grants_with_expiry
@@ -308,7 +308,7 @@ impl GrantTable {
     pub(crate) fn revoke_all_on_device(&self) {
         let state = self.state.lock();
         let revocations: Vec<_> = state
-            .entries
+            .entries_by_key
             .values()
             .filter_map(|entry| entry.revocation.as_ref())
             .map(RevocationHandle::clone_handle)
@@ -329,12 +329,12 @@ impl GrantTable {
         is_sealing: bool,
     ) -> Result<Option<GrantedMemory>, oneshot::Receiver<Buffer>> {
         let mut state = self.state.lock();
-        let MapEntry::Occupied(mut slot) = state.entries.entry(key) else {
+        let MapEntry::Occupied(mut occupied_entry) = state.entries_by_key.entry(key) else {
             return Ok(None);
         };
-        if !matches!(slot.get().memory, GrantedMemory::InUse(_)) {
+        if !matches!(occupied_entry.get().memory, GrantedMemory::InUse(_)) {
             // `reclaim` may have to revoke the key on the device, so unlock the table first.
-            let entry = slot.remove();
+            let entry = occupied_entry.remove();
             drop(state);
             return entry.reclaim(is_sealing);
         }
@@ -344,7 +344,7 @@ impl GrantTable {
         } else {
             NextOwner::Released
         };
-        slot.get_mut().memory = GrantedMemory::InUse(next_owner);
+        occupied_entry.get_mut().memory = GrantedMemory::InUse(next_owner);
         drop(state);
         self.revoked_during_write.notify_waiters();
         Err(receiver)
@@ -354,7 +354,10 @@ impl GrantTable {
     #[cfg(feature = "planted-bugs")]
     fn release_without_revoking(&self, key: u64) {
         let mut state = self.state.lock();
-        let memory = state.entries.get_mut(&key).map(|entry| &mut entry.memory);
+        let memory = state
+            .entries_by_key
+            .get_mut(&key)
+            .map(|entry| &mut entry.memory);
         let Some(GrantedMemory::Writable(buffer)) = memory else {
             return;
         };
@@ -370,7 +373,8 @@ impl GrantTable {
     #[cfg(feature = "planted-bugs")]
     fn take_part_without_revoking(&self, key: u64) -> Option<Buffer> {
         let mut state = self.state.lock();
-        let GrantedMemory::Writable(buffer) = &mut state.entries.get_mut(&key)?.memory else {
+        let GrantedMemory::Writable(buffer) = &mut state.entries_by_key.get_mut(&key)?.memory
+        else {
             return None;
         };
         let alias = buffer.duplicate_part_unsound()?;
@@ -379,14 +383,17 @@ impl GrantTable {
 
     fn finish_write(&self, key: u64, buffer: Buffer) {
         let mut state = self.state.lock();
-        let MapEntry::Occupied(mut slot) = state.entries.entry(key) else {
+        let MapEntry::Occupied(mut occupied_entry) = state.entries_by_key.entry(key) else {
             return;
         };
-        if matches!(slot.get().memory, GrantedMemory::InUse(NextOwner::Grant)) {
-            slot.get_mut().memory = GrantedMemory::Writable(buffer);
+        if matches!(
+            occupied_entry.get().memory,
+            GrantedMemory::InUse(NextOwner::Grant)
+        ) {
+            occupied_entry.get_mut().memory = GrantedMemory::Writable(buffer);
             return;
         }
-        let entry = slot.remove();
+        let entry = occupied_entry.remove();
         drop(state);
         if let GrantedMemory::InUse(NextOwner::SealCaller(sender)) = entry.memory {
             // If the caller of `seal` has stopped waiting, the send fails, and the buffer is
@@ -402,12 +409,12 @@ impl State {
         key: u64,
         address: u64,
         bytes: u32,
-    ) -> Result<&mut Entry, OperationError> {
+    ) -> Result<&mut GrantEntry, OperationError> {
         if self.is_closed {
             return Err(OperationError::Flushed);
         }
         let entry = self
-            .entries
+            .entries_by_key
             .get_mut(&key)
             .ok_or(OperationError::RemoteAccess)?;
         let offset = address
@@ -443,7 +450,10 @@ impl IncomingWrite {
     /// Whether the WRITE may continue: its grant has not been revoked and has not expired.
     pub(crate) fn is_permitted(&self) -> bool {
         let state = self.table.state.lock();
-        let entry = state.entries.get(&self.key).filter(|_| !state.is_closed);
+        let entry = state
+            .entries_by_key
+            .get(&self.key)
+            .filter(|_| !state.is_closed);
         entry.is_some_and(|entry| {
             matches!(entry.memory, GrantedMemory::InUse(NextOwner::Grant))
                 && !entry.has_expired(Instant::now())
@@ -472,7 +482,7 @@ impl GrantHandle {
     fn take_encrypted_writes(&self) -> Vec<EncryptedWrite> {
         let mut state = self.table.state.lock();
         let entry = state
-            .entries
+            .entries_by_key
             .get_mut(&self.remote.key)
             .filter(|_| !self.is_revoked);
         entry

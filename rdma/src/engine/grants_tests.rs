@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 const LONG_TTL: Duration = Duration::from_secs(60);
 
-fn new_grant(range: Range<usize>) -> (Pool, Arc<GrantTable>, Grant<Open>) {
+fn new_table_with_write_grant(range: Range<usize>) -> (Pool, Arc<GrantTable>, Grant<Open>) {
     let pool = Pool::create("test", 1 << 16).unwrap();
     let table = Arc::new(GrantTable::default());
     let grant = grant_write(
@@ -23,7 +23,7 @@ fn new_grant(range: Range<usize>) -> (Pool, Arc<GrantTable>, Grant<Open>) {
 
 #[tokio::test]
 async fn seal_waits_for_current_write_and_blocks_new_ones() {
-    let (_pool, table, grant) = new_grant(100..200);
+    let (_pool, table, grant) = new_table_with_write_grant(100..200);
     let remote = grant.remote();
     let mut incoming_write = table
         .begin_write(remote.key, remote.address, remote.bytes)
@@ -45,7 +45,7 @@ async fn seal_waits_for_current_write_and_blocks_new_ones() {
 
 #[tokio::test]
 async fn grant_dropped_during_write_keeps_buffer_quarantined() {
-    let (pool, table, grant) = new_grant(0..4096);
+    let (pool, table, grant) = new_table_with_write_grant(0..4096);
     let remote = grant.remote();
     let incoming_write = table
         .begin_write(remote.key, remote.address, remote.bytes)
@@ -64,7 +64,7 @@ async fn grant_dropped_during_write_keeps_buffer_quarantined() {
 
 #[tokio::test]
 async fn cancelled_seal_returns_buffer_to_pool() {
-    let (pool, table, grant) = new_grant(0..4096);
+    let (pool, table, grant) = new_table_with_write_grant(0..4096);
     let remote = grant.remote();
     let incoming_write = table.begin_write(remote.key, remote.address, 1).unwrap();
     {
@@ -84,7 +84,7 @@ fn grant_with_unlimited_ttl_never_expires() {
     let pool = Pool::create("test", 1 << 16).unwrap();
     let table = Arc::new(GrantTable::default());
     let in_100_years = Instant::now() + Duration::from_secs(100 * 365 * 24 * 3600);
-    for (ttl, has_expired) in [(WHILE_CONNECTED, false), (LONG_TTL, true)] {
+    for (ttl, should_expire) in [(WHILE_CONNECTED, false), (LONG_TTL, true)] {
         let grant = grant_write(
             &table,
             pool.try_lease(4096).unwrap(),
@@ -95,8 +95,8 @@ fn grant_with_unlimited_ttl_never_expires() {
         .unwrap();
         let state = table.state.lock();
         assert_eq!(
-            state.entries[&grant.remote().key].has_expired(in_100_years),
-            has_expired,
+            state.entries_by_key[&grant.remote().key].has_expired(in_100_years),
+            should_expire,
             "{ttl:?}"
         );
         drop(state);
@@ -141,8 +141,8 @@ async fn seal_does_not_revoke_newer_grant_with_same_key() {
 }
 
 #[tokio::test]
-async fn closed_table_rejects_access_and_returns_memory() {
-    let (pool, table, grant) = new_grant(0..10);
+async fn closed_table_rejects_access_and_hands_buffers_back() {
+    let (pool, table, grant) = new_table_with_write_grant(0..10);
     let remote = grant.remote();
     table.close();
     assert_eq!(
@@ -213,7 +213,7 @@ proptest! {
     #[test]
     fn bounds_are_exact(start in 0usize..4096, length in 0usize..4096, offset in -4200i64..4200, bytes in 0u32..4200) {
         let end = (start + length).min(4096);
-        let (_pool, table, grant) = new_grant(start..end);
+        let (_pool, table, grant) = new_table_with_write_grant(start..end);
         let remote = grant.remote();
         let address = remote.address.wrapping_add_signed(offset);
         let is_in_bounds = offset >= 0 && offset + i64::from(bytes) <= (end - start) as i64;

@@ -84,9 +84,9 @@ mod tests {
     use std::sync::atomic::{AtomicU32, Ordering};
 
     /// A mock permission whose revocation completes only when the test runs the stored callback.
-    struct SlowDevice(Arc<Mutex<Option<RevocationCallback>>>);
+    struct DeferredPermission(Arc<Mutex<Option<RevocationCallback>>>);
 
-    impl Permission for SlowDevice {
+    impl Permission for DeferredPermission {
         fn revoke(self: Box<Self>, on_revoked: RevocationCallback) {
             *self.0.lock() = Some(on_revoked);
         }
@@ -96,15 +96,15 @@ mod tests {
     fn each_revocation_callback_runs_once() {
         let (pending_callback, call_count) =
             (Arc::new(Mutex::new(None)), Arc::new(AtomicU32::new(0)));
-        let handle = RevocationHandle::new(Box::new(SlowDevice(pending_callback.clone())));
-        let revoke = || {
+        let handle = RevocationHandle::new(Box::new(DeferredPermission(pending_callback.clone())));
+        let revoke_and_check_pending = || {
             let call_count = call_count.clone();
             handle.revoke(Box::new(move || {
                 _ = call_count.fetch_add(1, Ordering::Relaxed);
             }));
             pending_callback.lock().is_some()
         };
-        assert!(revoke() && revoke());
+        assert!(revoke_and_check_pending() && revoke_and_check_pending());
         assert_eq!(
             call_count.load(Ordering::Relaxed),
             0,
@@ -113,7 +113,10 @@ mod tests {
         let confirm_revocation: RevocationCallback = pending_callback.lock().take().unwrap();
         confirm_revocation();
         assert_eq!(call_count.load(Ordering::Relaxed), 2);
-        assert!(!revoke(), "the key must not be revoked twice");
+        assert!(
+            !revoke_and_check_pending(),
+            "the key must not be revoked twice"
+        );
         assert_eq!(call_count.load(Ordering::Relaxed), 3);
     }
 }

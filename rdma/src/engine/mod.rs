@@ -13,7 +13,7 @@ pub(crate) mod send_queue;
 
 use crate::config::{MESSAGE_BYTES_MAX, Tunables};
 use crate::memory::Pool;
-use crate::wire::Protection;
+use crate::wire::ConnectionEncryption;
 use crate::wire::payload::{OVERHEAD_BYTES, PayloadCipher};
 use crate::{ConnectionError, OperationError};
 use grants::GrantTable;
@@ -31,7 +31,7 @@ pub(crate) struct QueuePair {
     /// Set during connection setup, which may finish after the queue pair is created.
     pub(crate) peer_private_data: OnceLock<Vec<u8>>,
     /// The connection's encryption state. Set once the ends have agreed whether to encrypt.
-    pub(crate) protection: OnceLock<Protection>,
+    pub(crate) encryption_state: OnceLock<ConnectionEncryption>,
     pub(crate) grants: Arc<GrantTable>,
     pub(crate) receive_queue: ReceiveQueue,
     pub(crate) send_queue: SendQueue,
@@ -46,7 +46,7 @@ impl QueuePair {
             pool,
             tunables,
             peer_private_data: OnceLock::new(),
-            protection: OnceLock::new(),
+            encryption_state: OnceLock::new(),
             grants: Arc::default(),
             receive_queue: ReceiveQueue::default(),
             send_queue: SendQueue::default(),
@@ -86,7 +86,7 @@ impl QueuePair {
 
     /// Returns the payload cipher of an encrypted `shm` or `verbs` connection.
     pub(crate) fn payload_cipher(&self) -> Option<&PayloadCipher> {
-        self.protection.get()?.payload_cipher.as_ref()
+        self.encryption_state.get()?.payload_cipher.as_ref()
     }
 
     /// Returns the maximum size of a message from the peer, including any encryption overhead.

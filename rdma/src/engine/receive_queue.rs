@@ -37,7 +37,7 @@ pub(crate) struct ReceiveQueue {
 struct State {
     queue: VecDeque<Received>,
     close_reason: Option<ConnectionError>,
-    has_space_waiter: bool,
+    is_producer_waiting: bool,
 }
 
 impl ReceiveQueue {
@@ -48,7 +48,7 @@ impl ReceiveQueue {
             {
                 let mut state = self.state.lock();
                 if let Some(received) = state.queue.pop_front() {
-                    if std::mem::take(&mut state.has_space_waiter) {
+                    if std::mem::take(&mut state.is_producer_waiting) {
                         self.space_available.notify_one();
                     }
                     return Ok(received);
@@ -74,7 +74,7 @@ impl ReceiveQueue {
                 if state.queue.len() < RECEIVE_QUEUE_ENTRIES_MAX {
                     return Ok(());
                 }
-                state.has_space_waiter = true;
+                state.is_producer_waiting = true;
             }
             // Each timeout uses up one retry.
             let _ = timeout(
@@ -96,7 +96,7 @@ impl ReceiveQueue {
                 if state.close_reason.is_some() || state.queue.len() < RECEIVE_QUEUE_ENTRIES_MAX {
                     return;
                 }
-                state.has_space_waiter = true;
+                state.is_producer_waiting = true;
             }
             notified.await;
         }

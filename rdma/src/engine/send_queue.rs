@@ -79,7 +79,7 @@ impl PendingOperation {
 }
 
 pub(crate) struct SendQueue {
-    permits: Semaphore,
+    free_entries: Semaphore,
     state: Mutex<SendState>,
 }
 
@@ -103,7 +103,7 @@ impl Default for SendQueue {
             head_first_seen: None,
         };
         Self {
-            permits: Semaphore::new(SEND_QUEUE_OPERATIONS_MAX),
+            free_entries: Semaphore::new(SEND_QUEUE_OPERATIONS_MAX),
             state: Mutex::new(state),
         }
     }
@@ -112,13 +112,13 @@ impl Default for SendQueue {
 impl SendQueue {
     /// Whether the queue has space for this many operations.
     pub(crate) fn has_capacity(&self, operation_count: u32) -> bool {
-        self.permits.available_permits() >= operation_count as usize
+        self.free_entries.available_permits() >= operation_count as usize
     }
 
     /// Reserves queue entries without waiting. Returns false if too few are free, or if another
     /// task is already waiting for entries.
     pub(crate) fn try_reserve(&self, operation_count: u32) -> Result<bool, OperationError> {
-        match self.permits.try_acquire_many(operation_count) {
+        match self.free_entries.try_acquire_many(operation_count) {
             Ok(permits) => {
                 permits.forget();
                 Ok(true)
@@ -133,7 +133,7 @@ impl SendQueue {
         &self,
         operation_count: u32,
     ) -> Result<SendQueueReservation<'_>, OperationError> {
-        self.permits
+        self.free_entries
             .acquire_many(operation_count)
             .await
             .map_err(|_| OperationError::Flushed)?
@@ -152,7 +152,7 @@ impl SendQueue {
     /// `pending`.
     pub(crate) fn release(&self, operation_count: usize) {
         if operation_count > 0 {
-            self.permits.add_permits(operation_count);
+            self.free_entries.add_permits(operation_count);
         }
     }
 
@@ -210,7 +210,7 @@ impl SendQueue {
             state.is_failed = true;
             std::mem::take(&mut state.pending)
         };
-        self.permits.close();
+        self.free_entries.close();
         let mut error = oldest_operation_error;
         let mut operations = Vec::with_capacity(pending_operations.len());
         for entry in pending_operations {
@@ -287,7 +287,7 @@ mod tests {
     use std::thread::sleep;
 
     #[test]
-    fn operation_age_starts_at_queue_head() {
+    fn operation_age_counts_from_reaching_the_queue_head() {
         const DELAY: Duration = Duration::from_millis(5);
         let queue = SendQueue::default();
         for _ in 0..3 {

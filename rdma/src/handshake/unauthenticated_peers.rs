@@ -27,7 +27,7 @@ struct State {
 /// evicted.
 pub struct UnauthenticatedPeer {
     registry: Arc<UnauthenticatedPeers>,
-    sequence: AtomicU64,
+    activity_sequence: AtomicU64,
     eviction_notify: Arc<Notify>,
 }
 
@@ -52,7 +52,7 @@ impl UnauthenticatedPeers {
         let sequence = state.add(eviction_notify.clone()).into();
         UnauthenticatedPeer {
             registry: self.clone(),
-            sequence,
+            activity_sequence: sequence,
             eviction_notify,
         }
     }
@@ -72,8 +72,11 @@ impl UnauthenticatedPeer {
     /// Records that the peer sent something, so that other peers are evicted first.
     pub fn mark_active(&self) {
         let mut state = self.registry.state.lock();
-        if let Some(eviction_notify) = state.peers.remove(&self.sequence.load(Ordering::Relaxed)) {
-            self.sequence
+        if let Some(eviction_notify) = state
+            .peers
+            .remove(&self.activity_sequence.load(Ordering::Relaxed))
+        {
+            self.activity_sequence
                 .store(state.add(eviction_notify), Ordering::Relaxed);
         }
     }
@@ -94,7 +97,7 @@ impl Drop for UnauthenticatedPeer {
             .state
             .lock()
             .peers
-            .remove(self.sequence.get_mut());
+            .remove(self.activity_sequence.get_mut());
     }
 }
 

@@ -18,14 +18,14 @@ pub struct HostCounters {
 
 /// The live counters behind `HostCounters`.
 #[derive(Default)]
-pub(crate) struct AtomicHostCounters {
+pub(crate) struct AdoptedMemoryCounters {
     adopted_bytes: AtomicU64,
     registrations: AtomicU64,
     device_transfers: AtomicU64,
     device_bytes: AtomicU64,
 }
 
-impl AtomicHostCounters {
+impl AdoptedMemoryCounters {
     pub(super) fn record_adopted(&self, bytes: usize) {
         self.adopted_bytes
             .fetch_add(bytes as u64, Ordering::Relaxed);
@@ -36,7 +36,7 @@ impl AtomicHostCounters {
             .fetch_sub(bytes as u64, Ordering::Relaxed);
     }
 
-    pub(crate) fn record_transfer(&self, bytes: usize) {
+    pub(crate) fn record_zero_copy_transfer(&self, bytes: usize) {
         self.device_transfers.fetch_add(1, Ordering::Relaxed);
         self.device_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
@@ -53,7 +53,7 @@ impl AtomicHostCounters {
 }
 
 #[cfg(feature = "verbs")]
-impl AtomicHostCounters {
+impl AdoptedMemoryCounters {
     pub(crate) fn record_registration(&self) {
         self.registrations.fetch_add(1, Ordering::Relaxed);
     }

@@ -67,7 +67,7 @@ impl Pool {
         }
     }
 
-    pub(crate) fn owns_region(&self, region: &DeviceRegion) -> bool {
+    pub(crate) fn has_adopted_region(&self, region: &DeviceRegion) -> bool {
         Arc::ptr_eq(self.shared(), &region.memory.pool)
     }
 }

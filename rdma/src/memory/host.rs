@@ -20,7 +20,7 @@
 //! caller's timeout therefore never frees memory during a transfer.
 #![allow(unsafe_code)] // This module describes memory by pointer and length.
 
-use super::counters::AtomicHostCounters;
+use super::counters::AdoptedMemoryCounters;
 use super::pages::PagePool;
 #[cfg(feature = "verbs")]
 use parking_lot::Mutex;
@@ -158,7 +158,7 @@ impl AdoptedMemory {
         self.dma_buf.as_ref()
     }
 
-    pub(crate) fn counters(&self) -> &AtomicHostCounters {
+    pub(crate) fn counters(&self) -> &AdoptedMemoryCounters {
         &self.pool.host_counters
     }
 }

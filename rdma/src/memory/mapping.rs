@@ -32,7 +32,7 @@ pub(crate) struct Mapping {
 }
 
 // SAFETY: the mapping is plain memory, valid on every thread until `drop` unmaps it. Access to each
-// byte is controlled by the type that wraps it (`Buffer`, `OwnControl`, `PeerControl`).
+// byte is controlled by the type that wraps it (`Buffer`, `LocalControlBlock`, `PeerControlBlock`).
 unsafe impl Send for Mapping {}
 // SAFETY: as above; `Mapping` itself hands out only the base address.
 unsafe impl Sync for Mapping {}
@@ -100,7 +100,7 @@ impl Mapping {
             Self::create_with_flags(name, bytes, MemfdFlags::HUGETLB | MemfdFlags::HUGE_2MB)?;
         // Before Linux 5.13, a sealed hugetlb file could still be written through another mapping,
         // so check that the seal works.
-        if !mapping.is_sealed() {
+        if !mapping.rejects_writable_mappings() {
             return Err(io::ErrorKind::Unsupported.into());
         }
         partitions
@@ -128,7 +128,7 @@ impl Mapping {
 
     /// Returns whether the file rejects new writable mappings.
     #[cfg(any(test, feature = "verbs"))]
-    fn is_sealed(&self) -> bool {
+    fn rejects_writable_mappings(&self) -> bool {
         let protection = ProtFlags::READ | ProtFlags::WRITE;
         // SAFETY: if the call succeeds, it creates a fresh mapping at an address that the kernel
         // chooses, and that mapping is never accessed.
@@ -262,11 +262,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mapping_is_sealed_and_zeroed_for_any_page_size() {
+    fn mapping_is_sealed_and_zeroed_with_or_without_huge_pages() {
         for bytes in [4096, HUGE_PAGE_BYTES, HUGE_PAGE_BYTES + 4096] {
             let mapping =
                 Mapping::create_with_transparent_huge_pages("tenfour-test", bytes).unwrap();
-            assert!(mapping.is_sealed() && mapping.bytes() == bytes);
+            assert!(mapping.rejects_writable_mappings() && mapping.bytes() == bytes);
             // SAFETY: the address is inside the mapping, and there are no writers.
             assert_eq!(unsafe { mapping.base().add(bytes - 1).read() }, 0);
         }
@@ -282,7 +282,7 @@ mod tests {
                 }],
             )
             .unwrap();
-            assert!(mapping.is_sealed() && mapping.bytes() == bytes);
+            assert!(mapping.rejects_writable_mappings() && mapping.bytes() == bytes);
             // SAFETY: the address is inside the mapping, and there are no writers.
             assert_eq!(unsafe { mapping.base().add(bytes - 1).read() }, 0);
         }
@@ -306,7 +306,7 @@ mod tests {
             }
         };
         assert!(
-            !unsealed_mapping.is_sealed(),
+            !unsealed_mapping.rejects_writable_mappings(),
             "an unsealed mapping must be detected"
         );
     }

@@ -8,9 +8,9 @@
 
 use super::PAGE_BYTES;
 use super::allocator::Allocator;
-use super::counters::AtomicHostCounters;
+use super::counters::AdoptedMemoryCounters;
 use super::mapping::Mapping;
-use super::partitions::{NumaPartition, partition};
+use super::partitions::{NumaPartition, partition_pages};
 use crate::numa::NumaTopology;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -52,7 +52,7 @@ pub(super) struct PagePool {
     has_waiters: AtomicBool,
     reclaim_callback: OnceLock<Box<dyn Fn() + Send + Sync>>,
     /// Counters for externally owned memory.
-    pub(super) host_counters: AtomicHostCounters,
+    pub(super) host_counters: AdoptedMemoryCounters,
 }
 
 struct State {
@@ -113,7 +113,7 @@ impl PagePool {
         let bytes = pages
             .checked_mul(PAGE_BYTES)
             .ok_or(io::ErrorKind::InvalidInput)?;
-        let partitions = partition(page_count, numa_nodes);
+        let partitions = partition_pages(page_count, numa_nodes);
         let mapping = create_mapping(bytes, &partitions)?;
         let state = Mutex::new(State {
             allocator: Allocator::new(page_count),
@@ -126,7 +126,7 @@ impl PagePool {
             state,
             has_waiters,
             reclaim_callback,
-            host_counters: AtomicHostCounters::default(),
+            host_counters: AdoptedMemoryCounters::default(),
         }))
     }
 

@@ -26,7 +26,7 @@ impl NumaPartition {
 }
 
 /// Divides `page_count` pages evenly among `numa_nodes`.
-pub(super) fn partition(page_count: u32, numa_nodes: &[usize]) -> Vec<NumaPartition> {
+pub(super) fn partition_pages(page_count: u32, numa_nodes: &[usize]) -> Vec<NumaPartition> {
     let pages_per_node = page_count
         .div_ceil(numa_nodes.len().max(1) as u32)
         .next_multiple_of(PAGES_PER_HUGE_PAGE);
@@ -48,19 +48,19 @@ mod tests {
     fn partitions_are_huge_page_aligned() {
         let new_partition = |node, pages| NumaPartition { node, pages };
         assert_eq!(
-            partition(4096, &[0, 2]),
+            partition_pages(4096, &[0, 2]),
             [new_partition(0, 0..2048), new_partition(2, 2048..4096)]
         );
         assert_eq!(
-            partition(1000, &[0, 1]),
+            partition_pages(1000, &[0, 1]),
             [new_partition(0, 0..512), new_partition(1, 512..1000)]
         );
         assert_eq!(
-            partition(100, &[0, 1]),
+            partition_pages(100, &[0, 1]),
             [new_partition(0, 0..100), new_partition(1, 100..100)]
         );
         assert_eq!(
-            (partition(7, &[3]), partition(7, &[])),
+            (partition_pages(7, &[3]), partition_pages(7, &[])),
             (vec![new_partition(3, 0..7)], Vec::new())
         );
     }

@@ -14,7 +14,7 @@ use std::sync::Arc;
 /// A large registered region, leased as buffers aligned to 4 KiB. Clones share it.
 #[derive(Clone)]
 pub struct Pool {
-    shared: Arc<PagePool>,
+    page_pool: Arc<PagePool>,
     /// The preferred NUMA node; `None` means the node that the calling thread runs on.
     preferred_node: Option<usize>,
 }
@@ -57,7 +57,7 @@ impl Pool {
     ) -> io::Result<Self> {
         let numa_nodes: Vec<usize> = numa_nodes.into_iter().collect();
         Ok(Self {
-            shared: PagePool::create(bytes, &numa_nodes, create_mapping)?,
+            page_pool: PagePool::create(bytes, &numa_nodes, create_mapping)?,
             preferred_node: None,
         })
     }
@@ -66,7 +66,7 @@ impl Pool {
     #[cfg(feature = "verbs")]
     pub(crate) fn with_preferred_node(&self, numa_node: Option<usize>) -> Self {
         Self {
-            shared: self.shared.clone(),
+            page_pool: self.page_pool.clone(),
             preferred_node: numa_node,
         }
     }
@@ -75,7 +75,7 @@ impl Pool {
     pub fn try_lease(&self, bytes: usize) -> Option<Buffer> {
         let page_count = self.page_count_for(bytes)?;
         Some(Buffer::from_pool(
-            self.shared.try_lease(page_count, self.preferred_node)?,
+            self.page_pool.try_lease(page_count, self.preferred_node)?,
             bytes,
         ))
     }
@@ -89,7 +89,9 @@ impl Pool {
         };
         let page_count = self.page_count_for(bytes).ok_or(too_large_error)?;
         Ok(Buffer::from_pool(
-            self.shared.lease(page_count, self.preferred_node).await?,
+            self.page_pool
+                .lease(page_count, self.preferred_node)
+                .await?,
             bytes,
         ))
     }
@@ -102,45 +104,45 @@ impl Pool {
 
     /// Returns the pool's virtual address range, which is valid while any clone exists.
     pub fn address_range(&self) -> Range<usize> {
-        let start = self.shared.mapping.base().addr().get();
+        let start = self.page_pool.mapping.base().addr().get();
         start..start + self.capacity_bytes()
     }
 
     /// Returns the pool's total size.
     pub fn capacity_bytes(&self) -> usize {
-        self.shared.mapping.bytes()
+        self.page_pool.mapping.bytes()
     }
 
     /// Returns the free bytes, which need not be contiguous.
     pub fn free_bytes(&self) -> usize {
-        self.shared.free_page_count() as usize * PAGE_BYTES
+        self.page_pool.free_page_count() as usize * PAGE_BYTES
     }
 
     /// Returns whether any allocation request is waiting for memory.
     pub(crate) fn has_waiters(&self) -> bool {
-        self.shared.has_waiters()
+        self.page_pool.has_waiters()
     }
 
     /// Sets the callback that runs when the pool is short of memory. The callback may release the
     /// buffers of completed operations. It can be set only once.
     pub(crate) fn set_reclaim_callback(&self, callback: impl Fn() + Send + Sync + 'static) {
-        self.shared.set_reclaim_callback(callback);
+        self.page_pool.set_reclaim_callback(callback);
     }
 
     pub(crate) fn mapping(&self) -> &Mapping {
-        &self.shared.mapping
+        &self.page_pool.mapping
     }
 
     pub(super) fn shared(&self) -> &Arc<PagePool> {
-        &self.shared
+        &self.page_pool
     }
 
     pub(crate) fn owns(&self, buffer: &Buffer) -> bool {
-        Arc::ptr_eq(&self.shared, buffer.pool())
+        Arc::ptr_eq(&self.page_pool, buffer.pool())
     }
 
     pub(crate) fn owns_frozen(&self, frozen: &Frozen) -> bool {
-        Arc::ptr_eq(&self.shared, frozen.pool())
+        Arc::ptr_eq(&self.page_pool, frozen.pool())
     }
 }
 

@@ -32,7 +32,7 @@ impl Pool {
     /// is freed; it does not join the pool.
     pub fn adopt_bytes(&self, bytes: Box<[u8]>) -> Buffer {
         let len = bytes.len();
-        let region = self.adopt(LeakedBox(NonNull::from(Box::leak(bytes))));
+        let region = self.adopt(RawBox(NonNull::from(Box::leak(bytes))));
         // The range is not accessed elsewhere: this is the region's only buffer, and the box owned
         // the memory exclusively.
         Buffer::from_adopted_memory(region.memory, 0, len, true, None)
@@ -84,7 +84,7 @@ impl HostRegion {
     /// their values.
     pub unsafe fn buffer(&self, range: Range<usize>) -> Option<Buffer> {
         let bytes = self
-            .checked_len(&range)
+            .len_if_in_bounds(&range)
             .filter(|_| self.memory.is_writable())?;
         Some(Buffer::from_adopted_memory(
             self.memory.clone(),
@@ -102,7 +102,7 @@ impl HostRegion {
     /// As for [`HostRegion::buffer`]: nothing may write to these bytes until the view and all its
     /// clones are dropped.
     pub unsafe fn frozen(&self, range: Range<usize>) -> Option<Frozen> {
-        let bytes = self.checked_len(&range)?;
+        let bytes = self.len_if_in_bounds(&range)?;
         Some(
             Buffer::from_adopted_memory(
                 self.memory.clone(),
@@ -115,7 +115,7 @@ impl HostRegion {
         )
     }
 
-    fn checked_len(&self, range: &Range<usize>) -> Option<usize> {
+    fn len_if_in_bounds(&self, range: &Range<usize>) -> Option<usize> {
         range
             .end
             .checked_sub(range.start)
@@ -130,16 +130,16 @@ impl fmt::Debug for HostRegion {
 }
 
 /// Owns the allocation of a `Box` through a raw pointer, and frees it on drop.
-struct LeakedBox(NonNull<[u8]>);
+struct RawBox(NonNull<[u8]>);
 
-// SAFETY: a `LeakedBox` owns its bytes, as the box did.
-unsafe impl Send for LeakedBox {}
+// SAFETY: a `RawBox` owns its bytes, as the box did.
+unsafe impl Send for RawBox {}
 // SAFETY: as above; a shared reference exposes only the address.
-unsafe impl Sync for LeakedBox {}
+unsafe impl Sync for RawBox {}
 
 // SAFETY: the bytes come from a box, so they are initialised and writable, and they stay allocated
-// until the `LeakedBox` is dropped.
-unsafe impl HostMemory for LeakedBox {
+// until the `RawBox` is dropped.
+unsafe impl HostMemory for RawBox {
     fn start(&self) -> NonNull<u8> {
         self.0.cast()
     }
@@ -153,7 +153,7 @@ unsafe impl HostMemory for LeakedBox {
     }
 }
 
-impl Drop for LeakedBox {
+impl Drop for RawBox {
     fn drop(&mut self) {
         // SAFETY: the pointer came from `Box::leak`, and is freed only here.
         drop(unsafe { Box::from_raw(self.0.as_ptr()) });
@@ -167,12 +167,12 @@ mod tests {
 
     /// Host memory that sets a flag when it is dropped.
     struct DropTrackedMemory {
-        bytes: LeakedBox,
+        bytes: RawBox,
         is_writable: bool,
         is_dropped: Arc<AtomicBool>,
     }
 
-    // SAFETY: as for `LeakedBox`.
+    // SAFETY: as for `RawBox`.
     unsafe impl HostMemory for DropTrackedMemory {
         fn start(&self) -> NonNull<u8> {
             self.bytes.start()
@@ -195,7 +195,7 @@ mod tests {
 
     fn tracked_memory(is_writable: bool) -> (DropTrackedMemory, Arc<AtomicBool>) {
         let is_dropped = Arc::new(AtomicBool::new(false));
-        let bytes = LeakedBox(NonNull::from(Box::leak(vec![3u8; 100].into_boxed_slice())));
+        let bytes = RawBox(NonNull::from(Box::leak(vec![3u8; 100].into_boxed_slice())));
         (
             DropTrackedMemory {
                 bytes,
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn keepalive_is_dropped_with_its_last_buffer() {
+    fn keepalive_is_dropped_with_last_buffer_of_its_handle() {
         let pool = Pool::create("test", 4096).unwrap();
         let region = pool.adopt(tracked_memory(true).0);
         let keepalive = Arc::new(());

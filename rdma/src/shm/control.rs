@@ -31,7 +31,7 @@ pub(super) const CONTROL_BYTES: usize = RING_OFFSET + RING_BYTES as usize;
 /// memory.
 pub(super) const CLOSING: u64 = 1;
 /// Value of the `Closed` word once this end no longer accesses the peer's memory.
-pub(super) const STOPPED: u64 = 2;
+pub(super) const PEER_ACCESS_STOPPED: u64 = 2;
 
 const RING_OFFSET: usize = 4096;
 
@@ -49,11 +49,11 @@ pub(super) enum ControlWord {
 }
 
 /// This end's control block, which the peer can only read.
-pub(super) struct OwnControl {
+pub(super) struct LocalControlBlock {
     mapping: Mapping,
 }
 
-impl OwnControl {
+impl LocalControlBlock {
     pub(super) fn create() -> io::Result<Self> {
         Ok(Self {
             mapping: Mapping::create("tenfour-connection", CONTROL_BYTES)?,
@@ -102,11 +102,11 @@ impl OwnControl {
 }
 
 /// The peer's control block. It is untrusted, and may change at any time.
-pub(super) struct PeerControl {
+pub(super) struct PeerControlBlock {
     mapping: PeerMapping,
 }
 
-impl PeerControl {
+impl PeerControlBlock {
     pub(super) fn map(file: BorrowedFd<'_>) -> io::Result<Self> {
         Ok(Self {
             mapping: PeerMapping::map(file, CONTROL_BYTES)?,
@@ -114,7 +114,7 @@ impl PeerControl {
     }
 
     pub(super) fn load(&self, word: ControlWord) -> u64 {
-        // SAFETY: as in `OwnControl::word`; the memory is mapped read-only, which an atomic load of
+        // SAFETY: as in `LocalControlBlock::word`; the memory is mapped read-only, which an atomic load of
         // 8 bytes allows.
         unsafe { AtomicU64::from_ptr(self.mapping.base().as_ptr().add(word as usize).cast()) }
             .load(Ordering::Acquire)
@@ -138,8 +138,8 @@ mod tests {
     proptest! {
         #[test]
         fn bytes_wrapping_around_the_ring_round_trip(position in any::<u64>(), bytes in prop::collection::vec(any::<u8>(), 0..20_000)) {
-            let own_control = OwnControl::create().unwrap();
-            let peer_control = PeerControl::map(own_control.file()).unwrap();
+            let own_control = LocalControlBlock::create().unwrap();
+            let peer_control = PeerControlBlock::map(own_control.file()).unwrap();
             own_control.write_ring(position, &bytes);
             own_control.store(ControlWord::Produced, 7);
             let mut read_back = vec![0; bytes.len()];

@@ -1,6 +1,6 @@
 //! The eventfds that wake each end's reactor (the task that serves a connection).
 
-use super::control::{ControlWord, PeerControl};
+use super::control::{ControlWord, PeerControlBlock};
 use rustix::event::{EventfdFlags, eventfd};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -57,7 +57,7 @@ impl Doorbell {
     /// No wake-up is lost. This end publishes new work, executes a memory fence, and then loads the
     /// peer's sleep counter. The peer stores its sleep counter, executes a memory fence, and then
     /// checks for work again. At least one of the two therefore sees the other's store.
-    pub(super) fn ring(&self, peer_control: &PeerControl) {
+    pub(super) fn ring(&self, peer_control: &PeerControlBlock) {
         fence(Ordering::SeqCst);
         let sleep_count = peer_control.load(ControlWord::Sleeping);
         if sleep_count & 1 == 1

@@ -36,7 +36,7 @@ impl ShmLink {
         let mut last_sequence = 0;
         let needs_wakeup = {
             let mut state = self.queue_pair.send_queue.lock();
-            let mut ring = self.ring.lock();
+            let mut ring = self.ring_producer.lock();
             for (operation, completer) in chain {
                 last_sequence = state.push(operation, completer)?;
                 ring.backlog_len += 1;
@@ -78,7 +78,7 @@ impl ShmLink {
         let completed_count = self.peer_control.load(ControlWord::Completed);
         let (reap_result, should_wake_peer) = {
             let mut state = self.queue_pair.send_queue.lock();
-            let mut ring = self.ring.lock();
+            let mut ring = self.ring_producer.lock();
             if state.is_failed {
                 return;
             }
@@ -99,7 +99,7 @@ impl ShmLink {
             self.doorbell.ring(&self.peer_control);
         }
         if status != 0 {
-            let error = OperationError::from_code(u32::try_from(status).unwrap_or_default());
+            let error = OperationError::from_wire_code(u32::try_from(status).unwrap_or_default());
             self.fail(ConnectionError::Operation(error), error);
         }
     }

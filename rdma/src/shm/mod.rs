@@ -48,12 +48,12 @@ use crate::engine::send_queue::Operation;
 use crate::engine::{QueuePair, ShutdownSignal};
 use crate::setup::Role;
 use crate::{ConnectionError, OperationError};
-use control::{ControlWord, OwnControl, PeerControl};
+use control::{ControlWord, LocalControlBlock, PeerControlBlock};
 use eventfd::{Doorbell, WakeEvent};
 use initiator::RingProducer;
 use parking_lot::Mutex;
 use peer::PeerMapping;
-pub(crate) use setup::{ExportedFds, accept, bind, connect, read_request, write_reject};
+pub(crate) use setup::{SetupFds, accept, bind, connect, read_request, write_reject};
 use std::collections::VecDeque;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
@@ -65,8 +65,8 @@ use tokio::sync::Notify;
 pub(crate) struct ShmLink {
     pub(crate) queue_pair: QueuePair,
     pub(crate) shutdown: ShutdownSignal,
-    own_control: OwnControl,
-    peer_control: PeerControl,
+    own_control: LocalControlBlock,
+    peer_control: PeerControlBlock,
     peer_pool: PeerMapping,
     /// Wakes this end's reactor.
     wake_event: WakeEvent,
@@ -78,7 +78,7 @@ pub(crate) struct ShmLink {
     /// The tokens and memfds of received exports that have not been mapped yet. `None` at the end
     /// that accepted the connection, which discards any exports.
     received_exports: Mutex<Option<VecDeque<(u64, OwnedFd)>>>,
-    ring: Mutex<RingProducer>,
+    ring_producer: Mutex<RingProducer>,
     /// Number of this end's operations whose completions have been processed.
     reaped_count: AtomicU64,
     /// Memory of failed operations that the peer may still be copying from.
@@ -89,7 +89,7 @@ pub(crate) struct ShmLink {
 impl ShmLink {
     fn start(
         queue_pair: QueuePair,
-        own_control: OwnControl,
+        own_control: LocalControlBlock,
         wake_event: WakeEvent,
         peer_resources: setup::PeerResources,
         socket: UnixStream,
@@ -110,7 +110,7 @@ impl ShmLink {
             doorbell,
             socket,
             received_exports: Mutex::new(matches!(role, Role::Initiator).then(VecDeque::new)),
-            ring: Mutex::default(),
+            ring_producer: Mutex::default(),
             reaped_count: AtomicU64::new(0),
             quarantine: Mutex::default(),
             failure_notify: Notify::new(),
@@ -145,7 +145,7 @@ impl Drop for ShmLink {
     fn drop(&mut self) {
         let quarantined_operations = std::mem::take(self.quarantine.get_mut());
         if !quarantined_operations.is_empty()
-            && self.peer_control.load(ControlWord::Closed) != control::STOPPED
+            && self.peer_control.load(ControlWord::Closed) != control::PEER_ACCESS_STOPPED
         {
             tracing::warn!(
                 operations = quarantined_operations.len(),

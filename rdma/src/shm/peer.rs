@@ -19,13 +19,13 @@ const TMPFS_MAGIC: i128 = 0x0102_1994;
 /// buffers, so a steady load usually stays below the limit and causes no page faults.
 const RESIDENT_BYTES_MAX: usize = 16 << 20;
 /// Number of bytes that the kernel maps per page fault (`fault_around_bytes`).
-const GRANULE_BYTES: usize = 64 << 10;
+const FAULT_AROUND_BYTES: usize = 64 << 10;
 
 pub(super) struct PeerMapping {
     base: NonNull<u8>,
     bytes: usize,
-    /// The indexes of the `GRANULE_BYTES` blocks that were read since the pages were last released.
-    resident_granules: Mutex<BTreeSet<usize>>,
+    /// The indexes of the `FAULT_AROUND_BYTES` blocks that were read since the pages were last released.
+    resident_blocks: Mutex<BTreeSet<usize>>,
 }
 
 // SAFETY: the mapping is valid on every thread until `drop`; it is only read, by raw copies and
@@ -66,7 +66,7 @@ impl PeerMapping {
         Ok(Self {
             base,
             bytes,
-            resident_granules: Mutex::default(),
+            resident_blocks: Mutex::default(),
         })
     }
 
@@ -98,10 +98,12 @@ impl PeerMapping {
                 buffer.len(),
             );
         };
-        let mut granules = self.resident_granules.lock();
-        granules.extend(offset / GRANULE_BYTES..(offset + buffer.len()).div_ceil(GRANULE_BYTES));
-        if granules.len() * GRANULE_BYTES > RESIDENT_BYTES_MAX {
-            granules.clear();
+        let mut blocks = self.resident_blocks.lock();
+        blocks.extend(
+            offset / FAULT_AROUND_BYTES..(offset + buffer.len()).div_ceil(FAULT_AROUND_BYTES),
+        );
+        if blocks.len() * FAULT_AROUND_BYTES > RESIDENT_BYTES_MAX {
+            blocks.clear();
             self.release_pages();
         }
         true

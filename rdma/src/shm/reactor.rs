@@ -5,7 +5,7 @@
 //! longer copies from the peer's memory.
 
 use super::ShmLink;
-use super::control::{CLOSING, ControlWord, RING_BYTES, STOPPED};
+use super::control::{CLOSING, ControlWord, PEER_ACCESS_STOPPED, RING_BYTES};
 use super::descriptor::{DESCRIPTOR_BYTES, Descriptor};
 use crate::config::SEND_QUEUE_OPERATIONS_MAX;
 use crate::engine::receive_queue::Received;
@@ -30,7 +30,7 @@ const POLLS_PER_YIELD: u32 = 8;
 pub(super) async fn run(link: Arc<ShmLink>) {
     let mut reactor = Reactor::new(&link);
     while !reactor.run_once().await {
-        reactor.sleep().await;
+        reactor.wait_for_work().await;
     }
     reactor.stop().await;
     link.shutdown.set();
@@ -46,11 +46,11 @@ struct Reactor<'a> {
     notified_count: u64,
     /// Local memory that the peer's READs may still be copying from, oldest first. These references
     /// keep it from being reused.
-    pinned_sources: VecDeque<Frozen>,
-    /// Total number of entries removed from `pinned_sources`, for comparison with the peer's
+    pinned_read_sources: VecDeque<Frozen>,
+    /// Total number of entries removed from `pinned_read_sources`, for comparison with the peer's
     /// `ReadsDone` counter.
     unpinned_count: u64,
-    sleep_count: u64,
+    sleep_counter: u64,
     bytes_since_yield: usize,
     is_peer_gone: bool,
 }
@@ -71,9 +71,9 @@ impl<'a> Reactor<'a> {
             consumed_bytes,
             completed_count,
             notified_count,
-            pinned_sources,
+            pinned_read_sources: pinned_sources,
             unpinned_count,
-            sleep_count,
+            sleep_counter: sleep_count,
             bytes_since_yield,
             is_peer_gone: false,
         }
@@ -177,13 +177,13 @@ impl<'a> Reactor<'a> {
                 address,
                 bytes,
             } => {
-                if self.pinned_sources.len() >= SEND_QUEUE_OPERATIONS_MAX {
+                if self.pinned_read_sources.len() >= SEND_QUEUE_OPERATIONS_MAX {
                     self.unpin_finished_reads();
                 }
-                if self.pinned_sources.len() >= SEND_QUEUE_OPERATIONS_MAX {
+                if self.pinned_read_sources.len() >= SEND_QUEUE_OPERATIONS_MAX {
                     return Err(protocol_error);
                 }
-                self.pinned_sources.push_back(
+                self.pinned_read_sources.push_back(
                     self.link
                         .queue_pair
                         .grants
@@ -251,15 +251,15 @@ impl<'a> Reactor<'a> {
             .wait_for_space(&link.queue_pair.tunables);
         tokio::pin!(space_available);
         loop {
-            self.sleep_count += 2;
+            self.sleep_counter += 2;
             link.own_control
-                .store(ControlWord::Sleeping, self.sleep_count - 1);
+                .store(ControlWord::Sleeping, self.sleep_counter - 1);
             fence(Ordering::SeqCst);
             link.reap_completions();
             self.unpin_finished_reads();
             tokio::select! {
                 result = &mut space_available => {
-                    link.own_control.store(ControlWord::Sleeping, self.sleep_count);
+                    link.own_control.store(ControlWord::Sleeping, self.sleep_counter);
                     return result;
                 }
                 () = link.wake_event.wait() => {}
@@ -283,7 +283,7 @@ impl<'a> Reactor<'a> {
     /// Releases the memory of the READs that the peer has finished copying.
     fn unpin_finished_reads(&mut self) {
         let reads_done = self.link.peer_control.load(ControlWord::ReadsDone);
-        while self.unpinned_count < reads_done && self.pinned_sources.pop_front().is_some() {
+        while self.unpinned_count < reads_done && self.pinned_read_sources.pop_front().is_some() {
             self.unpinned_count += 1;
         }
     }
@@ -295,20 +295,20 @@ impl<'a> Reactor<'a> {
         peer_control.load(ControlWord::Produced) != self.consumed_bytes
             || peer_control.load(ControlWord::Completed)
                 > self.link.reaped_count.load(Ordering::Acquire)
-            || (!self.pinned_sources.is_empty()
+            || (!self.pinned_read_sources.is_empty()
                 && peer_control.load(ControlWord::ReadsDone) > self.unpinned_count)
             || peer_control.load(ControlWord::Closed) != 0
             || peer_control.load(ControlWord::Status) != 0
     }
 
-    async fn sleep(&mut self) {
+    async fn wait_for_work(&mut self) {
         let link = self.link;
         if self.spin_for_work().await {
             return;
         }
-        self.sleep_count += 2;
+        self.sleep_counter += 2;
         link.own_control
-            .store(ControlWord::Sleeping, self.sleep_count - 1);
+            .store(ControlWord::Sleeping, self.sleep_counter - 1);
         fence(Ordering::SeqCst);
         if !self.has_work() {
             tokio::select! {
@@ -318,7 +318,7 @@ impl<'a> Reactor<'a> {
             }
         }
         link.own_control
-            .store(ControlWord::Sleeping, self.sleep_count);
+            .store(ControlWord::Sleeping, self.sleep_counter);
     }
 
     /// Spins for the configured time, and returns whether work arrived.
@@ -344,18 +344,21 @@ impl<'a> Reactor<'a> {
     /// waits until the peer has also stopped or has died, and frees the quarantined buffers.
     async fn stop(&mut self) {
         let link = self.link;
-        link.own_control.store(ControlWord::Closed, STOPPED);
+        link.own_control
+            .store(ControlWord::Closed, PEER_ACCESS_STOPPED);
         // Shutdown takes only a few wake-ups, so it skips the `Sleeping` word: both ends signal the
         // other's eventfd unconditionally.
         link.doorbell.ring_unconditionally();
-        while !self.is_peer_gone && link.peer_control.load(ControlWord::Closed) != STOPPED {
+        while !self.is_peer_gone
+            && link.peer_control.load(ControlWord::Closed) != PEER_ACCESS_STOPPED
+        {
             tokio::select! {
                 () = link.wake_event.wait() => {}
                 () = wait_for_hangup(link) => self.is_peer_gone = true,
             }
         }
         link.quarantine.lock().clear();
-        self.pinned_sources.clear();
+        self.pinned_read_sources.clear();
     }
 }
 

@@ -1,7 +1,7 @@
 //! Connection setup over a Unix socket. After the handshake, each end sends three file descriptors
 //! to the other.
 
-use super::control::{OwnControl, PeerControl};
+use super::control::{LocalControlBlock, PeerControlBlock};
 use super::eventfd::{Doorbell, WakeEvent};
 use super::peer::PeerMapping;
 use super::{ShmLink, UnixStream};
@@ -23,17 +23,17 @@ use tokio::io::Interest;
 use tokio::net::UnixListener;
 
 /// Number of file descriptors that each end sends: control block, pool and eventfd.
-const EXPORTED_FD_COUNT: usize = 3;
+const SETUP_FD_COUNT: usize = 3;
 /// Number of file descriptors that the ancillary data buffer of `recvmsg` can hold. It exceeds
-/// `EXPORTED_FD_COUNT`, so that a peer that sends too many is detected.
+/// `SETUP_FD_COUNT`, so that a peer that sends too many is detected.
 const RECEIVED_FDS_MAX: usize = 8;
 
 /// Unvalidated file descriptors received from a peer.
-pub(crate) struct ExportedFds(Vec<OwnedFd>);
+pub(crate) struct SetupFds(Vec<OwnedFd>);
 
 /// The peer's control block, pool and eventfd, after its memfds have been validated and mapped.
 pub(super) struct PeerResources {
-    pub(super) control: PeerControl,
+    pub(super) control: PeerControlBlock,
     pub(super) pool: PeerMapping,
     pub(super) doorbell: Doorbell,
 }
@@ -61,9 +61,9 @@ pub(crate) async fn connect(
     private_data: Vec<u8>,
 ) -> Result<Arc<ShmLink>, ConnectError> {
     let mut socket = UnixStream::connect(path).await?;
-    let session = local_end.authenticate(&mut socket).await?;
-    let (own_control, wake_event) = (OwnControl::create()?, WakeEvent::new()?);
-    let offer = local_end.encryption_offer();
+    let session = local_end.authenticate_as_initiator(&mut socket).await?;
+    let (own_control, wake_event) = (LocalControlBlock::create()?, WakeEvent::new()?);
+    let offer = local_end.payload_encryption_offer();
     let request = Setup {
         encryption: offer,
         ..local_end.setup_message(SetupKind::Request, Provider::Shm, private_data)
@@ -83,9 +83,9 @@ pub(crate) async fn connect(
     .await?;
     let (response, exported_fds) = receive_setup(&socket, &session.key, Role::Acceptor).await?;
     let protection = session
-        .into_protection(&mut socket, offer, response.negotiate_encryption(offer)?)
+        .into_encryption_state(&mut socket, offer, response.check_response(offer)?)
         .await?;
-    let peer_resources = map_exported_fds(&response, exported_fds)?;
+    let peer_resources = map_peer_resources(&response, exported_fds)?;
     let queue_pair = local_end.new_queue_pair(response.private_data, protection);
     Ok(ShmLink::start(
         queue_pair,
@@ -100,25 +100,25 @@ pub(crate) async fn connect(
 pub(crate) async fn accept(
     local_end: &LocalEnd,
     mut socket: UnixStream,
-    exported_fds: ExportedFds,
+    exported_fds: SetupFds,
     session: Session,
     request: Setup,
     private_data: Vec<u8>,
 ) -> Result<Arc<ShmLink>, ConnectError> {
-    let offer = local_end.encryption_offer();
+    let offer = local_end.payload_encryption_offer();
     let is_encrypted = match offer.negotiate(request.encryption) {
         Ok(is_encrypted) => is_encrypted,
         Err(error) => {
             write_reject(
                 &socket,
-                &local_end.plain_text_rejection(Provider::Shm),
+                &local_end.encryption_required_message(Provider::Shm),
                 &session.key,
             )
             .await?;
             return Err(error.into());
         }
     };
-    let peer_resources = match map_exported_fds(&request, exported_fds) {
+    let peer_resources = match map_peer_resources(&request, exported_fds) {
         Ok(peer_resources) => peer_resources,
         Err(error) => {
             write_reject(
@@ -130,7 +130,7 @@ pub(crate) async fn accept(
             return Err(error);
         }
     };
-    let (own_control, wake_event) = (OwnControl::create()?, WakeEvent::new()?);
+    let (own_control, wake_event) = (LocalControlBlock::create()?, WakeEvent::new()?);
     let response = local_end.accept_message(Provider::Shm, is_encrypted, private_data);
     let response_bytes = response
         .encode(&session.key, Role::Acceptor)
@@ -146,7 +146,7 @@ pub(crate) async fn accept(
     )
     .await?;
     let protection = session
-        .into_protection(&mut socket, offer, is_encrypted)
+        .into_encryption_state(&mut socket, offer, is_encrypted)
         .await?;
     let queue_pair = local_end.new_queue_pair(request.private_data, protection);
     Ok(ShmLink::start(
@@ -162,7 +162,7 @@ pub(crate) async fn accept(
 pub(crate) async fn read_request(
     socket: &UnixStream,
     key: &ClusterKey,
-) -> Result<(Setup, ExportedFds), ConnectError> {
+) -> Result<(Setup, SetupFds), ConnectError> {
     receive_setup(socket, key, Role::Initiator).await
 }
 
@@ -177,12 +177,11 @@ pub(crate) async fn write_reject(
     Ok(send_with_fds(socket, &bytes, &[]).await?)
 }
 
-fn map_exported_fds(
+fn map_peer_resources(
     setup: &Setup,
-    exported_fds: ExportedFds,
+    exported_fds: SetupFds,
 ) -> Result<PeerResources, ConnectError> {
-    let Ok([control_fd, pool_fd, event_fd]) =
-        <[OwnedFd; EXPORTED_FD_COUNT]>::try_from(exported_fds.0)
+    let Ok([control_fd, pool_fd, event_fd]) = <[OwnedFd; SETUP_FD_COUNT]>::try_from(exported_fds.0)
     else {
         return Err(ConnectError::Setup(
             "the shm setup message must carry three file descriptors (control block, pool and eventfd)",
@@ -191,7 +190,7 @@ fn map_exported_fds(
     let pool_bytes = usize::try_from(setup.pool_bytes)
         .map_err(|_| ConnectError::Setup("the peer's pool is too large to map"))?;
     Ok(PeerResources {
-        control: PeerControl::map(control_fd.as_fd())?,
+        control: PeerControlBlock::map(control_fd.as_fd())?,
         pool: PeerMapping::map(pool_fd.as_fd(), pool_bytes)?,
         doorbell: Doorbell::new(event_fd),
     })
@@ -207,7 +206,7 @@ pub(super) async fn send_with_fds(
     let sent_bytes = socket
         .async_io(Interest::WRITABLE, || {
             let mut cmsg_buffer =
-                [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(EXPORTED_FD_COUNT))];
+                [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(SETUP_FD_COUNT))];
             let mut ancillary_data = SendAncillaryBuffer::new(&mut cmsg_buffer);
             if !exported_fds.is_empty()
                 && !ancillary_data.push(SendAncillaryMessage::ScmRights(exported_fds))
@@ -233,7 +232,7 @@ async fn receive_setup(
     socket: &UnixStream,
     key: &ClusterKey,
     sender_role: Role,
-) -> Result<(Setup, ExportedFds), ConnectError> {
+) -> Result<(Setup, SetupFds), ConnectError> {
     let mut bytes = [0; SETUP_BYTES];
     let mut exported_fds = Vec::new();
     let mut total_received_bytes = 0;
@@ -264,7 +263,7 @@ async fn receive_setup(
             return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
         }
         total_received_bytes += received_bytes;
-        if exported_fds.len() > EXPORTED_FD_COUNT {
+        if exported_fds.len() > SETUP_FD_COUNT {
             return Err(ConnectError::Setup(
                 "too many file descriptors were attached to the shm setup message",
             ));
@@ -272,5 +271,5 @@ async fn receive_setup(
     }
     let setup = Setup::decode(&bytes, key, sender_role)
         .ok_or(ConnectError::Setup("malformed setup message"))?;
-    Ok((setup, ExportedFds(exported_fds)))
+    Ok((setup, SetupFds(exported_fds)))
 }

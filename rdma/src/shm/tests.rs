@@ -3,7 +3,9 @@
 //! without a grant.
 #![cfg(test)]
 
-use super::control::{CONTROL_BYTES, ControlWord, OwnControl, RING_BYTES, STOPPED};
+use super::control::{
+    CONTROL_BYTES, ControlWord, LocalControlBlock, PEER_ACCESS_STOPPED, RING_BYTES,
+};
 use super::descriptor::Descriptor;
 use super::peer::PeerMapping;
 use super::*;
@@ -32,18 +34,18 @@ const CONTROL_WORDS: [ControlWord; 7] = [
 struct MaliciousPeer {
     link: Arc<ShmLink>,
     connection: Connection,
-    control: OwnControl,
+    control: LocalControlBlock,
     socket: UnixStream,
 }
 
 impl MaliciousPeer {
     fn new(pool: &Pool) -> Self {
         let (control, peer_pool) = (
-            OwnControl::create().unwrap(),
+            LocalControlBlock::create().unwrap(),
             Mapping::create("malicious-peer", 1 << 16).unwrap(),
         );
         let peer_resources = setup::PeerResources {
-            control: PeerControl::map(control.file()).unwrap(),
+            control: PeerControlBlock::map(control.file()).unwrap(),
             pool: PeerMapping::map(peer_pool.file(), 1 << 16).unwrap(),
             doorbell: Doorbell::new(eventfd(0, EventfdFlags::NONBLOCK).unwrap()),
         };
@@ -51,7 +53,7 @@ impl MaliciousPeer {
         let queue_pair = QueuePair::new(1, pool.clone(), Tunables::default());
         let link = ShmLink::start(
             queue_pair,
-            OwnControl::create().unwrap(),
+            LocalControlBlock::create().unwrap(),
             WakeEvent::new().unwrap(),
             peer_resources,
             local_socket,
@@ -75,7 +77,7 @@ impl MaliciousPeer {
         }
     }
 
-    fn wake_link(&self) {
+    fn wake_honest_end(&self) {
         rustix::io::write(self.link.wake_event.file(), &1u64.to_ne_bytes()).unwrap();
     }
 }
@@ -135,7 +137,7 @@ proptest! {
             for (word, value) in CONTROL_WORDS.into_iter().zip(control_values) {
                 peer.control.store(word, value);
             }
-            peer.wake_link();
+            peer.wake_honest_end();
             tokio::time::sleep(Duration::from_millis(1)).await;
             // Whatever the peer wrote, a hangup ends the connection and frees all memory.
             drop(peer.socket);
@@ -154,17 +156,17 @@ proptest! {
     }
 }
 
-async fn error_after_tampering(tamper: impl FnOnce(&MaliciousPeer)) -> ConnectionError {
+async fn connection_error_after_tampering(tamper: impl FnOnce(&MaliciousPeer)) -> ConnectionError {
     let pool = Pool::create("test", 4096).unwrap();
     let peer = MaliciousPeer::new(&pool);
     tamper(&peer);
-    peer.wake_link();
+    peer.wake_honest_end();
     tokio::time::timeout(Duration::from_secs(5), peer.connection.closed())
         .await
         .unwrap();
     let error = peer.connection.error().unwrap();
-    peer.control.store(ControlWord::Closed, STOPPED);
-    peer.wake_link();
+    peer.control.store(ControlWord::Closed, PEER_ACCESS_STOPPED);
+    peer.wake_honest_end();
     tokio::time::timeout(Duration::from_secs(5), peer.link.shutdown.wait())
         .await
         .unwrap();
@@ -175,20 +177,24 @@ async fn error_after_tampering(tamper: impl FnOnce(&MaliciousPeer)) -> Connectio
 async fn each_protocol_violation_yields_the_expected_error() {
     let protocol_error = ConnectionError::Rejected(OperationError::RemoteOperation);
     assert_eq!(
-        error_after_tampering(|peer| peer.control.store(ControlWord::Produced, RING_BYTES + 1))
+        connection_error_after_tampering(|peer| peer
+            .control
+            .store(ControlWord::Produced, RING_BYTES + 1))
+        .await,
+        protocol_error
+    );
+    assert_eq!(
+        connection_error_after_tampering(|peer| peer.control.store(ControlWord::Produced, 39))
             .await,
         protocol_error
     );
     assert_eq!(
-        error_after_tampering(|peer| peer.control.store(ControlWord::Produced, 39)).await,
-        protocol_error
-    );
-    assert_eq!(
-        error_after_tampering(|peer| peer.control.store(ControlWord::Produced, 40)).await,
+        connection_error_after_tampering(|peer| peer.control.store(ControlWord::Produced, 40))
+            .await,
         protocol_error
     );
     let error_after_send = |bytes, produced_bytes| {
-        error_after_tampering(move |peer| {
+        connection_error_after_tampering(move |peer| {
             peer.control
                 .write_ring(0, &Descriptor::Send { bytes }.encode());
             peer.control.store(ControlWord::Produced, produced_bytes);
@@ -200,15 +206,16 @@ async fn each_protocol_violation_yields_the_expected_error() {
         ConnectionError::Rejected(OperationError::MessageTooLong)
     );
     assert_eq!(
-        error_after_tampering(|peer| peer.control.store(ControlWord::Completed, 1)).await,
+        connection_error_after_tampering(|peer| peer.control.store(ControlWord::Completed, 1))
+            .await,
         ConnectionError::Operation(OperationError::RemoteOperation)
     );
     assert_eq!(
-        error_after_tampering(|peer| peer.control.store(ControlWord::Status, 10)).await,
+        connection_error_after_tampering(|peer| peer.control.store(ControlWord::Status, 10)).await,
         ConnectionError::Operation(OperationError::RemoteAccess)
     );
     assert_eq!(
-        error_after_tampering(|peer| peer.control.store(ControlWord::Closed, 1)).await,
+        connection_error_after_tampering(|peer| peer.control.store(ControlWord::Closed, 1)).await,
         ConnectionError::PeerClosed
     );
     assert_eq!(CONTROL_BYTES, 4096 + RING_BYTES as usize);
@@ -217,7 +224,7 @@ async fn each_protocol_violation_yields_the_expected_error() {
 /// A WRITE whose source range lies outside the initiator's pool is rejected, even with a valid
 /// grant.
 #[tokio::test]
-async fn source_beyond_pool_is_rejected() {
+async fn write_from_beyond_peer_pool_is_rejected() {
     let pool = Pool::create("test", 8192).unwrap();
     for (offset, is_valid) in [
         (0, true),
@@ -250,7 +257,7 @@ async fn source_beyond_pool_is_rejected() {
         peer.control.write_ring(0, &descriptor.encode());
         peer.control
             .store(ControlWord::Produced, descriptor.ring_bytes());
-        peer.wake_link();
+        peer.wake_honest_end();
         let received = tokio::time::timeout(Duration::from_secs(5), peer.connection.recv())
             .await
             .unwrap();
@@ -260,7 +267,7 @@ async fn source_beyond_pool_is_rejected() {
 
 /// The buffer of a failed WRITE is not freed until the peer reports that it has stopped copying.
 #[tokio::test]
-async fn quarantine_lasts_until_the_peer_has_stopped() {
+async fn failed_write_buffer_is_held_until_peer_stops() {
     let pool = Pool::create("test", 4096).unwrap();
     let peer = MaliciousPeer::new(&pool);
     let invalid_remote = Remote {
@@ -279,9 +286,12 @@ async fn quarantine_lasts_until_the_peer_has_stopped() {
     assert_eq!(completion.await, Err(OperationError::Flushed));
     tokio::time::sleep(Duration::from_millis(20)).await;
     assert_eq!(pool.free_bytes(), 0);
-    assert_eq!(peer.link.own_control.load(ControlWord::Closed), STOPPED);
-    peer.control.store(ControlWord::Closed, STOPPED);
-    peer.wake_link();
+    assert_eq!(
+        peer.link.own_control.load(ControlWord::Closed),
+        PEER_ACCESS_STOPPED
+    );
+    peer.control.store(ControlWord::Closed, PEER_ACCESS_STOPPED);
+    peer.wake_honest_end();
     tokio::time::timeout(Duration::from_secs(5), peer.link.shutdown.wait())
         .await
         .unwrap();
@@ -329,18 +339,18 @@ async fn decreasing_counters_do_not_cause_busy_loop() {
     peer.control.store(ControlWord::Completed, 1);
     peer.control
         .store(ControlWord::Produced, descriptor.ring_bytes());
-    peer.wake_link();
+    peer.wake_honest_end();
     assert!(read_completion.await.is_ok());
     peer.control.store(ControlWord::ReadsDone, 1);
     peer.control
         .store(ControlWord::Produced, 2 * descriptor.ring_bytes());
-    peer.wake_link();
+    peer.wake_honest_end();
     while peer.link.own_control.load(ControlWord::Completed) < 2 {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     peer.control.store(ControlWord::Completed, 0);
     peer.control.store(ControlWord::ReadsDone, 0);
-    peer.wake_link();
+    peer.wake_honest_end();
     // On a single thread, a busy-looping reactor would keep the timer from firing.
     tokio::time::sleep(Duration::from_millis(20)).await;
     assert!(peer.connection.is_connected());

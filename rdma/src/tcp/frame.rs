@@ -123,12 +123,12 @@ impl Frame {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::document::{assert_documented, vector};
+    use crate::document::{assert_documented, documented_vector_hex};
     use proptest::prelude::*;
 
     #[test]
     fn headers_match_documented_vectors() {
-        let vector_len = |name| vector(name).len() as u32 / 2;
+        let vector_len = |name| documented_vector_hex(name).len() as u32 / 2;
         let login_frame = Frame::Send {
             sequence: 1,
             bytes: vector_len("Login"),

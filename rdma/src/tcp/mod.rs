@@ -27,7 +27,7 @@ pub(crate) use setup::{PendingConnection, connect, handshake};
 
 use crate::engine::send_queue::{Completer, Operation};
 use crate::engine::{QueuePair, ShutdownSignal};
-use crate::wire::stream::Channel;
+use crate::wire::stream::StreamCiphers;
 use crate::{ConnectionError, OperationError};
 use frame::Frame;
 use rustix::net::sockopt;
@@ -57,7 +57,11 @@ pub(crate) struct TcpLink {
 impl TcpLink {
     /// Starts the connection's reader and writer. `channel` holds the encryption state, or is
     /// `None` for a plaintext connection.
-    fn start(queue_pair: QueuePair, stream: TcpStream, channel: Option<Channel>) -> Arc<Self> {
+    fn start(
+        queue_pair: QueuePair,
+        stream: TcpStream,
+        channel: Option<StreamCiphers>,
+    ) -> Arc<Self> {
         let (sealer, opener) = channel
             .map(|channel| (channel.sealer, channel.opener))
             .unzip();
@@ -114,7 +118,7 @@ impl TcpLink {
             drop(pending_operations);
             self.outbox.finish(final_frame.unwrap_or(Frame::Bye));
             self.flush();
-            self.outbox.wake();
+            self.outbox.wake_writer_task();
         }
     }
 

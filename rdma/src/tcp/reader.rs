@@ -50,7 +50,7 @@ enum StopReason {
     RejectRequest(u64, OperationError),
 }
 
-/// Reads and handles frames until the connection ends. `opener` decrypts the stream, and is `None`
+/// Reads and handles frames until the connection ends. `decryptor` decrypts the stream, and is `None`
 /// for a plaintext connection.
 pub(super) async fn run(link: &TcpLink, opener: Option<Opener>) {
     let mut reader = Reader::new(link, opener);
@@ -84,12 +84,12 @@ pub(super) async fn run(link: &TcpLink, opener: Option<Opener>) {
     }
     // If this times out, the peer has kept its side open. Closing the socket may then reset the
     // connection.
-    let _ = timeout(DRAIN_TIMEOUT.scaled(), reader.drain()).await;
+    let _ = timeout(DRAIN_TIMEOUT.scaled(), reader.discard_incoming_data()).await;
 }
 
 struct Reader<'a> {
     link: &'a TcpLink,
-    opener: Option<Opener>,
+    decryptor: Option<Opener>,
     read_buffer: Box<[u8]>,
     buffered_start: usize,
     buffered_end: usize,
@@ -105,7 +105,7 @@ impl<'a> Reader<'a> {
         let read_buffer = vec![0; READ_BUFFER_BYTES].into_boxed_slice();
         Self {
             link,
-            opener,
+            decryptor: opener,
             read_buffer,
             buffered_start: 0,
             buffered_end: 0,
@@ -178,7 +178,9 @@ impl<'a> Reader<'a> {
                     .send_queue
                     .complete_through(previous_sequence)
                     .map_err(StopReason::RejectedByPeer)?;
-                return Err(StopReason::RejectedByPeer(OperationError::from_code(code)));
+                return Err(StopReason::RejectedByPeer(OperationError::from_wire_code(
+                    code,
+                )));
             }
             Frame::Bye => return Err(StopReason::Bye),
         }
@@ -271,7 +273,7 @@ impl<'a> Reader<'a> {
                 .bytes_mut()
                 .get_mut(filled_bytes..)
                 .unwrap_or_default();
-            match try_read(self.link, &mut self.opener, rest) {
+            match try_read(self.link, &mut self.decryptor, rest) {
                 Ok(0) => return Err(StopReason::Disconnected),
                 Ok(read_bytes) => {
                     filled_bytes += read_bytes;
@@ -374,11 +376,11 @@ impl<'a> Reader<'a> {
 
     async fn read_header(&mut self) -> Result<[u8; HEADER_BYTES], StopReason> {
         loop {
-            let buffered_bytes = self
+            let buffered_data = self
                 .read_buffer
                 .get(self.buffered_start..self.buffered_end)
                 .unwrap_or_default();
-            if let Some(header) = buffered_bytes.first_chunk::<HEADER_BYTES>() {
+            if let Some(header) = buffered_data.first_chunk::<HEADER_BYTES>() {
                 self.buffered_start += HEADER_BYTES;
                 return Ok(*header);
             }
@@ -389,7 +391,7 @@ impl<'a> Reader<'a> {
                 .read_buffer
                 .get_mut(self.buffered_end..)
                 .unwrap_or_default();
-            match try_read(self.link, &mut self.opener, free_space) {
+            match try_read(self.link, &mut self.decryptor, free_space) {
                 Ok(0) => return Err(StopReason::Disconnected),
                 Ok(read_bytes) => {
                     self.buffered_end += read_bytes;
@@ -409,7 +411,7 @@ impl<'a> Reader<'a> {
             .get_mut(filled_bytes..)
             .filter(|rest| !rest.is_empty())
         {
-            match try_read(self.link, &mut self.opener, rest) {
+            match try_read(self.link, &mut self.decryptor, rest) {
                 Ok(0) => return Err(StopReason::Disconnected),
                 Ok(read_bytes) => {
                     filled_bytes += read_bytes;
@@ -475,7 +477,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    async fn drain(&mut self) {
+    async fn discard_incoming_data(&mut self) {
         let mut drained_bytes = 0;
         while drained_bytes < DRAIN_BYTES_MAX {
             match self.link.stream.try_read(&mut self.read_buffer) {

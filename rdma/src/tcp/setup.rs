@@ -6,8 +6,8 @@ use crate::config::PRIVATE_DATA_BYTES_MAX;
 use crate::handshake::{Session, accept_session};
 use crate::local::LocalEnd;
 use crate::setup::{Role, SETUP_BYTES, Setup, SetupKind};
-use crate::wire::stream::Channel;
-use crate::wire::{EncryptionOffer, Protection};
+use crate::wire::stream::StreamCiphers;
+use crate::wire::{ConnectionEncryption, EncryptionOffer};
 use crate::{ClusterKey, ConnectError, Provider};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ pub(crate) async fn connect(
 ) -> Result<Arc<TcpLink>, ConnectError> {
     let mut stream = TcpStream::connect(address).await?;
     configure_socket(&stream)?;
-    let session = local_end.authenticate(&mut stream).await?;
+    let session = local_end.authenticate_as_initiator(&mut stream).await?;
     let offer = EncryptionOffer::for_stream(&stream, local_end.config.encryption)?;
     let request = Setup {
         encryption: offer,
@@ -32,7 +32,7 @@ pub(crate) async fn connect(
         .ok_or(ConnectError::PrivateDataTooLong)?;
     stream.write_all(&request_bytes).await?;
     let response = read_setup(&mut stream, &session.key, Role::Acceptor).await?;
-    let is_encrypted = response.negotiate_encryption(offer)?;
+    let is_encrypted = response.check_response(offer)?;
     let channel = if is_encrypted {
         Some(session.into_channel(&mut stream).await?)
     } else {
@@ -50,7 +50,7 @@ pub(crate) async fn connect(
 /// An authenticated peer that is waiting to be accepted or rejected.
 pub(crate) struct PendingConnection {
     stream: TcpStream,
-    offer: EncryptionOffer,
+    local_encryption_offer: EncryptionOffer,
     is_encrypted: bool,
 }
 
@@ -71,14 +71,14 @@ pub(crate) async fn handshake(
             request,
             PendingConnection {
                 stream,
-                offer,
+                local_encryption_offer: offer,
                 is_encrypted,
             },
         )),
         Err(error) => {
-            write_setup(
+            write_setup_response(
                 &mut stream,
-                &local_end.plain_text_rejection(Provider::Tcp),
+                &local_end.encryption_required_message(Provider::Tcp),
                 &session.key,
             )
             .await?;
@@ -97,7 +97,7 @@ impl PendingConnection {
     ) -> Result<Arc<TcpLink>, ConnectError> {
         debug_assert!(private_data.len() <= PRIVATE_DATA_BYTES_MAX);
         let response = local_end.accept_message(Provider::Tcp, self.is_encrypted, private_data);
-        write_setup(&mut self.stream, &response, &session.key).await?;
+        write_setup_response(&mut self.stream, &response, &session.key).await?;
         let channel = if self.is_encrypted {
             Some(session.into_channel(&mut self.stream).await?)
         } else {
@@ -107,7 +107,7 @@ impl PendingConnection {
             local_end,
             self.stream,
             request.private_data,
-            self.offer,
+            self.local_encryption_offer,
             channel,
         ))
     }
@@ -117,7 +117,7 @@ impl PendingConnection {
         setup: &Setup,
         key: &ClusterKey,
     ) -> Result<(), ConnectError> {
-        write_setup(&mut self.stream, setup, key).await
+        write_setup_response(&mut self.stream, setup, key).await
     }
 }
 
@@ -126,10 +126,10 @@ fn start_link(
     stream: TcpStream,
     peer_private_data: Vec<u8>,
     offer: EncryptionOffer,
-    channel: Option<Channel>,
+    channel: Option<StreamCiphers>,
 ) -> Arc<TcpLink> {
     let channel_binding = channel.as_ref().map(|channel| channel.channel_binding);
-    let protection = Protection {
+    let protection = ConnectionEncryption {
         channel_binding,
         prefers_encryption: offer >= EncryptionOffer::Preferred,
         payload_cipher: None,
@@ -142,7 +142,7 @@ fn start_link(
 }
 
 /// Sends the accepting end's setup message: an accept or a reject.
-async fn write_setup(
+async fn write_setup_response(
     stream: &mut TcpStream,
     setup: &Setup,
     key: &ClusterKey,

@@ -205,7 +205,7 @@ async fn out_of_sequence_or_oversized_frame_is_rejected() {
 /// If a grant is sealed (revoked) halfway through a WRITE, the rest of the data is never written,
 /// and `seal` does not wait for the peer.
 #[tokio::test]
-async fn seal_aborts_slow_write() {
+async fn revoking_grant_aborts_slow_write() {
     let pool = Pool::create("test", 1 << 16).unwrap();
     let mut peer = MaliciousPeer::new(&pool).await;
     let grant = peer.grant_page(&pool, 0, Duration::from_secs(60));
@@ -244,7 +244,7 @@ async fn seal_aborts_slow_write() {
 
 /// A grant that expires during a slow WRITE accepts no more bytes.
 #[tokio::test]
-async fn expiry_aborts_slow_write() {
+async fn grant_expiry_aborts_slow_write() {
     let pool = Pool::create("test", 1 << 16).unwrap();
     let mut peer = MaliciousPeer::new(&pool).await;
     let grant = peer.grant_page(&pool, 0, Duration::from_millis(50));

@@ -50,7 +50,7 @@ struct State {
 
 /// Encrypted records waiting to be sent.
 struct EncryptedOutput {
-    sealer: Sealer,
+    encryptor: Sealer,
     records: Vec<u8>,
     sent_bytes: usize,
 }
@@ -79,11 +79,11 @@ impl Payload {
 }
 
 impl Outbox {
-    /// Creates an empty outbox. `sealer` encrypts the stream, and is `None` for a plaintext
+    /// Creates an empty outbox. `encryptor` encrypts the stream, and is `None` for a plaintext
     /// connection.
     pub(super) fn new(sealer: Option<Sealer>) -> Self {
         let encrypted_output = sealer.map(|sealer| EncryptedOutput {
-            sealer,
+            encryptor: sealer,
             records: Vec::new(),
             sent_bytes: 0,
         });
@@ -156,7 +156,7 @@ impl Outbox {
         self.state.lock().is_finished
     }
 
-    pub(super) fn wake(&self) {
+    pub(super) fn wake_writer_task(&self) {
         self.writer_wakeup.notify_one();
     }
 
@@ -174,7 +174,7 @@ impl Outbox {
 impl Outbox {
     /// Continues writing after the socket was full. Called by the writer task. Returns true once
     /// the queue is empty and other tasks may write directly again.
-    fn resume(&self, stream: &TcpStream) -> bool {
+    fn resume_writing(&self, stream: &TcpStream) -> bool {
         let mut state = self.state.lock();
         state.is_blocked = state.write(stream) == WriteProgress::Blocked;
         !state.is_blocked
@@ -216,7 +216,7 @@ impl State {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     return WriteProgress::Blocked;
                 }
-                Err(_) => self.abort(),
+                Err(_) => self.discard_output(),
             }
         }
         WriteProgress::Done
@@ -225,7 +225,7 @@ impl State {
     /// Like `write`, for an encrypted stream.
     fn write_encrypted(&mut self, stream: &TcpStream) -> WriteProgress {
         while let Some(EncryptedOutput {
-            sealer,
+            encryptor: sealer,
             records,
             sent_bytes,
         }) = &mut self.encrypted_output
@@ -236,7 +236,7 @@ impl State {
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                         return WriteProgress::Blocked;
                     }
-                    Err(_) => self.abort(),
+                    Err(_) => self.discard_output(),
                 }
                 continue;
             }
@@ -261,7 +261,7 @@ impl State {
     }
 
     /// Discards all output once the stream can no longer be written.
-    fn abort(&mut self) {
+    fn discard_output(&mut self) {
         self.frames.clear();
         if let Some(encrypted_output) = &mut self.encrypted_output {
             encrypted_output.records.clear();
@@ -291,7 +291,7 @@ pub(super) async fn run(link: &TcpLink) {
     // the frame.
     while !outbox.is_finished() {
         outbox.writer_wakeup.notified().await;
-        while !outbox.is_finished() && !outbox.resume(&link.stream) {
+        while !outbox.is_finished() && !outbox.resume_writing(&link.stream) {
             tokio::select! {
                 writable = link.stream.writable() => if writable.is_err() { break },
                 () = outbox.writer_wakeup.notified() => {}
@@ -300,7 +300,7 @@ pub(super) async fn run(link: &TcpLink) {
     }
     // If this times out, the peer is not reading; the remaining output is then discarded.
     let _ = timeout(LINGER_TIMEOUT.scaled(), send_remaining_frames(link)).await;
-    outbox.state.lock().abort();
+    outbox.state.lock().discard_output();
     // Fails only if the stream is already broken.
     let _ = rustix::net::shutdown(&link.stream, rustix::net::Shutdown::Write);
 }

@@ -7,10 +7,10 @@
 //! Invariant: the queue pair is destroyed first (the `link` module ensures this), then its CM id,
 //! then the id's event channel.
 
-use super::context::{Context, claim_for_process};
+use super::context::{Context, claim_devices_for_process};
 use super::ffi::set_non_blocking;
 use super::message::{GREETING_BYTES, Greeting};
-use super::return_code::check;
+use super::return_code::check_return_code;
 use rdma_sys::{
     rdma_accept, rdma_ack_cm_event, rdma_bind_addr, rdma_cm_event,
     rdma_cm_event_type as event_type, rdma_cm_id, rdma_conn_param, rdma_connect,
@@ -35,7 +35,7 @@ const ACK_TIMEOUT_EXPONENT: u8 = 16;
 /// × 2^20, or 4.3 s per attempt.
 const ACK_TIMEOUT_EXPONENT_MAX: u8 = 20;
 /// Transport retry count. It must not be 7, which Soft-RoCE treats as infinite.
-pub(super) const RETRIES: u8 = 6;
+pub(super) const TRANSPORT_RETRIES: u8 = 6;
 /// Receiver-not-ready retry count. Flow control credits normally ensure that the peer has a receive
 /// buffer posted; the retries only cover a buffer that is posted slightly late.
 pub(super) const RNR_RETRIES: u8 = 6;
@@ -131,7 +131,8 @@ impl CmId {
     /// Rejects the connection request.
     pub(super) fn reject(self) {
         // SAFETY: a live id with a pending request.
-        if let Err(error) = check(unsafe { rdma_reject(self.as_ptr(), std::ptr::null(), 0) }) {
+        let code = unsafe { rdma_reject(self.as_ptr(), std::ptr::null(), 0) };
+        if let Err(error) = check_return_code(code) {
             tracing::debug!(%error, "failed to reject an RDMA connection request");
         }
     }
@@ -141,7 +142,7 @@ impl Drop for CmId {
     fn drop(&mut self) {
         // SAFETY: we own the id, it has no queue pair, and all its events were acknowledged on
         // receipt.
-        if let Err(error) = check(unsafe { rdma_destroy_id(self.as_ptr()) }) {
+        if let Err(error) = check_return_code(unsafe { rdma_destroy_id(self.as_ptr()) }) {
             tracing::error!(%error, "failed to destroy an RDMA CM id");
         }
     }
@@ -157,11 +158,11 @@ pub(super) struct CmEndpoint {
 impl CmEndpoint {
     /// Creates an id and its event channel. Must be called within a tokio runtime.
     pub(super) fn create() -> io::Result<Self> {
-        claim_for_process()?;
+        claim_devices_for_process()?;
         let channel = EventChannel::create()?;
         let mut id = null_mut();
         // SAFETY: a live channel, and a valid output pointer.
-        check(unsafe {
+        check_return_code(unsafe {
             rdma_create_id(
                 channel.get_ref().0.as_ptr(),
                 &raw mut id,
@@ -185,19 +186,19 @@ impl CmEndpoint {
         let channel = EventChannel::create()?;
         // SAFETY: the id and the channel are live. The request's event was acknowledged, so this
         // call does not block.
-        check(unsafe { rdma_migrate_id(id.as_ptr(), channel.get_ref().0.as_ptr()) })?;
+        check_return_code(unsafe { rdma_migrate_id(id.as_ptr(), channel.get_ref().0.as_ptr()) })?;
         Ok(Self { id, channel })
     }
 
     pub(super) fn bind(&self, local_address: SocketAddr) -> io::Result<()> {
         let mut address = to_sockaddr_storage(local_address);
         // SAFETY: a live id; the address is copied.
-        check(unsafe { rdma_bind_addr(self.id.as_ptr(), (&raw mut address).cast()) })
+        check_return_code(unsafe { rdma_bind_addr(self.id.as_ptr(), (&raw mut address).cast()) })
     }
 
     pub(super) fn listen(&self, backlog: usize) -> io::Result<()> {
         // SAFETY: a live, bound id.
-        check(unsafe { rdma_listen(self.id.as_ptr(), backlog as c_int) })
+        check_return_code(unsafe { rdma_listen(self.id.as_ptr(), backlog as c_int) })
     }
 
     pub(super) fn local_port(&self) -> u16 {
@@ -218,7 +219,7 @@ impl CmEndpoint {
         {
             let mut address = to_sockaddr_storage(peer_address);
             // SAFETY: a live id; the address is copied.
-            check(unsafe {
+            check_return_code(unsafe {
                 rdma_resolve_addr(
                     self.id.as_ptr(),
                     null_mut(),
@@ -231,7 +232,7 @@ impl CmEndpoint {
             .await?;
         self.set_ack_timeout();
         // SAFETY: a live id with a resolved address.
-        check(unsafe {
+        check_return_code(unsafe {
             rdma_resolve_route(
                 self.id.as_ptr(),
                 RESOLVE_TIMEOUT.scaled().as_millis() as c_int,
@@ -244,7 +245,7 @@ impl CmEndpoint {
     /// Sets the local ACK timeout. Failure is only logged: an old kernel without this option keeps
     /// its own, longer default.
     pub(super) fn set_ack_timeout(&self) {
-        self.set_option(OPTION_ACK_TIMEOUT, ack_timeout(), "ACK timeout");
+        self.set_option(OPTION_ACK_TIMEOUT, ack_timeout_exponent(), "ACK timeout");
     }
 
     fn set_option(&self, option: c_int, mut value: u8, option_name: &str) {
@@ -259,7 +260,7 @@ impl CmEndpoint {
                 size_of::<u8>(),
             )
         };
-        if let Err(error) = check(result) {
+        if let Err(error) = check_return_code(result) {
             tracing::debug!(%error, "failed to set the {option_name} of an RDMA connection");
         }
     }
@@ -280,7 +281,7 @@ impl CmEndpoint {
         let greeting = greeting.encode();
         let mut parameters = connection_parameters(&greeting, max_outstanding_reads);
         // SAFETY: a live id with a route and a queue pair; the private data is copied.
-        check(unsafe { rdma_connect(self.id.as_ptr(), &raw mut parameters) })
+        check_return_code(unsafe { rdma_connect(self.id.as_ptr(), &raw mut parameters) })
     }
 
     /// Accepts the connection on the id's queue pair. An `Established` event follows.
@@ -288,13 +289,13 @@ impl CmEndpoint {
         let greeting = greeting.encode();
         let mut parameters = connection_parameters(&greeting, max_outstanding_reads);
         // SAFETY: a live id with a request and a queue pair; the private data is copied.
-        check(unsafe { rdma_accept(self.id.as_ptr(), &raw mut parameters) })
+        check_return_code(unsafe { rdma_accept(self.id.as_ptr(), &raw mut parameters) })
     }
 
     /// Moves the queue pair to the error state, and notifies the peer.
     pub(super) fn disconnect(&self) {
         // SAFETY: a live id with a queue pair.
-        if let Err(error) = check(unsafe { rdma_disconnect(self.id.as_ptr()) }) {
+        if let Err(error) = check_return_code(unsafe { rdma_disconnect(self.id.as_ptr()) }) {
             tracing::debug!(%error, "failed to close an RDMA connection cleanly");
         }
     }
@@ -314,11 +315,11 @@ impl CmEndpoint {
 /// not among the port's GIDs, so CM finds the port through its IPoIB interface (see
 /// `rdma_bind_addr(3)`).
 pub(super) fn device_port_for(address: IpAddr) -> io::Result<(Context, u8)> {
-    claim_for_process()?;
+    claim_devices_for_process()?;
     let mut id = null_mut();
     // SAFETY: the output pointer is valid. An id without an event channel works synchronously, and
     // none of the calls below waits for the network.
-    check(unsafe {
+    check_return_code(unsafe {
         rdma_create_id(
             null_mut(),
             &raw mut id,
@@ -329,7 +330,7 @@ pub(super) fn device_port_for(address: IpAddr) -> io::Result<(Context, u8)> {
     let id = CmId(NonNull::new(id).ok_or(io::ErrorKind::OutOfMemory)?);
     let mut sockaddr = to_sockaddr_storage(SocketAddr::new(address, 0));
     // SAFETY: a live id; the address is copied.
-    check(unsafe { rdma_bind_addr(id.as_ptr(), (&raw mut sockaddr).cast()) })?;
+    check_return_code(unsafe { rdma_bind_addr(id.as_ptr(), (&raw mut sockaddr).cast()) })?;
     let context = id.context().ok_or(io::ErrorKind::AddrNotAvailable)?;
     // SAFETY: a live id, which is bound.
     Ok((context, unsafe { (*id.as_ptr()).port_num }))
@@ -337,7 +338,7 @@ pub(super) fn device_port_for(address: IpAddr) -> io::Result<(Context, u8)> {
 
 /// Returns the exponent `n` of the local ACK timeout (4.096 µs × 2^n), adjusted for the process's
 /// `TimeScale`.
-pub(super) fn ack_timeout() -> u8 {
+pub(super) fn ack_timeout_exponent() -> u8 {
     let scale_exponent = Duration::from_secs(1).scaled().as_secs().max(1).ilog2() as u8;
     ACK_TIMEOUT_EXPONENT
         .saturating_add(scale_exponent)
@@ -349,9 +350,9 @@ fn take_event(channel: &EventChannel) -> io::Result<Event> {
     // SAFETY: the channel is live. The event is valid until it is acknowledged, and it is
     // acknowledged exactly once, after it has been copied.
     unsafe {
-        check(rdma_get_cm_event(channel.0.as_ptr(), &raw mut event))?;
+        check_return_code(rdma_get_cm_event(channel.0.as_ptr(), &raw mut event))?;
         let event_copy = copy_event(&*event);
-        check(rdma_ack_cm_event(event))?;
+        check_return_code(rdma_ack_cm_event(event))?;
         Ok(event_copy)
     }
 }
@@ -367,7 +368,7 @@ unsafe fn copy_event(event: &rdma_cm_event) -> Event {
         let data = NonNull::new(conn.private_data.cast_mut().cast::<u8>())?;
         Greeting::decode(std::slice::from_raw_parts(data.as_ptr(), length))
     };
-    let to_rejected_event = |default_kind: io::ErrorKind| match event.status {
+    let to_failure_event = |default_kind: io::ErrorKind| match event.status {
         status if status < 0 => Event::Rejected(io::Error::from_raw_os_error(-status)),
         _ => Event::Rejected(default_kind.into()),
     };
@@ -379,12 +380,12 @@ unsafe fn copy_event(event: &rdma_cm_event) -> Event {
             None => Event::Other,
         },
         event_type::RDMA_CM_EVENT_ESTABLISHED => Event::Established(decode_greeting()),
-        event_type::RDMA_CM_EVENT_REJECTED => to_rejected_event(io::ErrorKind::ConnectionRefused),
+        event_type::RDMA_CM_EVENT_REJECTED => to_failure_event(io::ErrorKind::ConnectionRefused),
         event_type::RDMA_CM_EVENT_ADDR_ERROR
         | event_type::RDMA_CM_EVENT_ROUTE_ERROR
         | event_type::RDMA_CM_EVENT_UNREACHABLE
         | event_type::RDMA_CM_EVENT_CONNECT_ERROR => {
-            to_rejected_event(io::ErrorKind::HostUnreachable)
+            to_failure_event(io::ErrorKind::HostUnreachable)
         }
         event_type::RDMA_CM_EVENT_DISCONNECTED => Event::Disconnected,
         event_type::RDMA_CM_EVENT_DEVICE_REMOVAL => Event::DeviceRemoved,
@@ -402,7 +403,7 @@ fn connection_parameters(
     parameters.private_data_len = GREETING_BYTES as u8;
     parameters.initiator_depth = max_outstanding_reads;
     parameters.responder_resources = max_outstanding_reads;
-    parameters.retry_count = RETRIES;
+    parameters.retry_count = TRANSPORT_RETRIES;
     parameters.rnr_retry_count = RNR_RETRIES;
     parameters
 }

@@ -37,27 +37,31 @@ pub(super) trait CompletionHandler: Send + Sync {
 /// The completion handlers of a device's connections, keyed by connection number. The upper 32 bits
 /// of each work request id hold that number, which routes each completion to its connection.
 #[derive(Default)]
-pub(super) struct LinkTable {
-    links_by_number: RwLock<HashMap<u32, Weak<dyn CompletionHandler>>>,
+pub(super) struct CompletionHandlerTable {
+    handlers_by_connection_number: RwLock<HashMap<u32, Weak<dyn CompletionHandler>>>,
     next_number: AtomicU32,
 }
 
-impl LinkTable {
+impl CompletionHandlerTable {
     /// Returns a unique connection number.
     pub(super) fn allocate_number(&self) -> u32 {
         self.next_number.fetch_add(1, Ordering::Relaxed)
     }
 
     pub(super) fn insert(&self, connection_number: u32, link: Weak<dyn CompletionHandler>) {
-        self.links_by_number.write().insert(connection_number, link);
+        self.handlers_by_connection_number
+            .write()
+            .insert(connection_number, link);
     }
 
     pub(super) fn remove(&self, connection_number: u32) {
-        self.links_by_number.write().remove(&connection_number);
+        self.handlers_by_connection_number
+            .write()
+            .remove(&connection_number);
     }
 
     fn get(&self, connection_number: u32) -> Option<Arc<dyn CompletionHandler>> {
-        self.links_by_number
+        self.handlers_by_connection_number
             .read()
             .get(&connection_number)
             .and_then(Weak::upgrade)
@@ -71,27 +75,27 @@ pub(super) struct Poller {
     numa_node: Option<usize>,
     completion_vector: u32,
     entries_per_queue: u32,
-    links: Arc<LinkTable>,
+    links: Arc<CompletionHandlerTable>,
     busy_poll_duration: Duration,
-    queues: Mutex<Vec<Arc<SharedQueue>>>,
+    queues: Mutex<Vec<Arc<SharedCompletionQueue>>>,
     task: Mutex<Option<JoinHandle<()>>>,
     channel: Arc<CompletionChannel>,
 }
 
 /// A completion queue shared by connections, which reserve its entries.
-pub(super) struct SharedQueue {
+pub(super) struct SharedCompletionQueue {
     pub(super) queue: CompletionQueue,
     /// Held while completions are polled and handled.
     poll_lock: Mutex<()>,
     reserved_entries: Mutex<u32>,
     capacity: u32,
-    links: Arc<LinkTable>,
+    links: Arc<CompletionHandlerTable>,
 }
 
 /// Completion queue entries that one connection has reserved, enough for all its outstanding work
 /// requests.
 pub(super) struct CqReservation {
-    pub(super) queue: Arc<SharedQueue>,
+    pub(super) queue: Arc<SharedCompletionQueue>,
     entries: u32,
 }
 
@@ -107,7 +111,7 @@ impl Poller {
         numa_node: Option<usize>,
         completion_vector: u32,
         max_cq_entries: u32,
-        links: Arc<LinkTable>,
+        links: Arc<CompletionHandlerTable>,
         busy_poll_duration: Duration,
     ) -> io::Result<Arc<Self>> {
         let channel = Arc::new(CompletionChannel::create(device)?);
@@ -162,7 +166,7 @@ impl Poller {
         queue.arm()?;
         let (poll_lock, reserved_entries, links) =
             (Mutex::new(()), Mutex::new(entry_count), self.links.clone());
-        let queue = Arc::new(SharedQueue {
+        let queue = Arc::new(SharedCompletionQueue {
             queue,
             poll_lock,
             reserved_entries,
@@ -249,7 +253,7 @@ async fn run_poller(poller: Weak<Poller>, channel: AsyncFd<ReadableChannel>) {
     }
 }
 
-impl SharedQueue {
+impl SharedCompletionQueue {
     /// Handles up to one batch of completions, and returns how many it handled.
     pub(super) fn poll_once(&self) -> usize {
         let _guard = self.poll_lock.lock();

@@ -3,7 +3,7 @@
 //!
 //! Invariant: a device stays open as long as any object created from it exists.
 
-use super::return_code::check;
+use super::return_code::check_return_code;
 use rdma_sys::{
     ibv_context, ibv_device_attr, ibv_get_device_name, ibv_query_device, rdma_free_devices,
     rdma_get_devices,
@@ -23,7 +23,7 @@ const USED_AFTER_FORK_MESSAGE: &str = "the RDMA devices were opened before a for
 
 /// Records this process as the owner of the RDMA devices, unless they already have an owner. Fails
 /// if a parent process became the owner before forking.
-pub(super) fn claim_for_process() -> io::Result<()> {
+pub(super) fn claim_devices_for_process() -> io::Result<()> {
     let _ = OWNER_PID.compare_exchange(0, std::process::id(), Ordering::Relaxed, Ordering::Relaxed);
     check_not_forked().map_err(io::Error::other)
 }
@@ -59,12 +59,12 @@ impl Context {
         // SAFETY: a plain structure of numbers, for the library to fill in.
         let mut attributes = unsafe { zeroed::<ibv_device_attr>() };
         // SAFETY: an open context and a structure of the right type.
-        check(unsafe { ibv_query_device(self.0.as_ptr(), &raw mut attributes) })?;
+        check_return_code(unsafe { ibv_query_device(self.0.as_ptr(), &raw mut attributes) })?;
         Ok(attributes)
     }
 
     /// Returns the number of interrupt vectors for completion queues.
-    pub(super) fn vector_count(self) -> u32 {
+    pub(super) fn completion_vector_count(self) -> u32 {
         // SAFETY: an open context.
         unsafe { (*self.0.as_ptr()).num_comp_vectors.max(1) as u32 }
     }
@@ -80,7 +80,7 @@ pub(super) struct OpenDevice {
 impl OpenDevice {
     /// Returns all devices that connection management can use.
     pub(super) fn open_all() -> io::Result<Vec<Self>> {
-        claim_for_process()?;
+        claim_devices_for_process()?;
         let mut count = 0;
         // SAFETY: the call only needs a valid output pointer.
         let list = unsafe { rdma_get_devices(&raw mut count) };

@@ -8,7 +8,7 @@
 //!
 //! Invariant: the pool's registration alone gives peers no access; only grants do (`link::window`).
 
-use super::completion::{CqReservation, LinkTable, Poller};
+use super::completion::{CompletionHandlerTable, CqReservation, Poller};
 use super::context::{Context, OpenDevice, check_not_forked};
 use super::ffi::{Access, MemoryWindow, ProtectionDomain, Region, device_names};
 use super::message::SLOT_BYTES;
@@ -32,7 +32,7 @@ const MESSAGE_BYTES_PER_CONNECTION: usize =
 const CONNECTIONS_PER_CHUNK: usize = 8;
 /// Maximum number of outstanding READs per connection and direction.
 const OUTSTANDING_READS_MAX: i32 = 16;
-pub(super) const SYSFS: &str = "/sys/class/infiniband";
+pub(super) const SYSFS_DEVICES_DIR: &str = "/sys/class/infiniband";
 
 /// Checks that this machine has an RDMA device that this process may use.
 pub(crate) fn available() -> Result<(), Unavailable> {
@@ -111,8 +111,12 @@ impl Devices {
 
 /// Returns a device's NUMA node, or `None` if the host has only one NUMA node.
 pub(super) fn numa_node(device_name: &str) -> Option<usize> {
-    let node = std::fs::read_to_string(Path::new(SYSFS).join(device_name).join("device/numa_node"))
-        .ok()?;
+    let node = std::fs::read_to_string(
+        Path::new(SYSFS_DEVICES_DIR)
+            .join(device_name)
+            .join("device/numa_node"),
+    )
+    .ok()?;
     // The file has -1 on hosts with a single node.
     node.trim().parse().ok()
 }
@@ -163,7 +167,7 @@ pub(super) struct Device {
     pub(super) is_software: bool,
     /// Maximum number of outstanding READs per connection and direction.
     pub(super) max_outstanding_reads: u8,
-    pub(super) links: Arc<LinkTable>,
+    pub(super) completion_handlers: Arc<CompletionHandlerTable>,
     pub(super) pool: Pool,
 }
 
@@ -174,7 +178,7 @@ impl Device {
         busy_poll_duration: Duration,
     ) -> io::Result<Arc<Self>> {
         let attributes = context.attributes()?;
-        let is_software = !Path::new(SYSFS)
+        let is_software = !Path::new(SYSFS_DEVICES_DIR)
             .join(context.name())
             .join("device")
             .exists();
@@ -186,7 +190,9 @@ impl Device {
             let (memory, bytes) = (pool.mapping().base().as_ptr(), pool.capacity_bytes());
             // SAFETY: the pool's mapping outlives the region: `pool` is dropped after
             // `region`.
-            unsafe { Region::register_pool(&domain, memory, bytes, ADDRESS_BASE, access) }
+            unsafe {
+                Region::register_with_relaxed_ordering(&domain, memory, bytes, ADDRESS_BASE, access)
+            }
         };
         let is_hardware = !is_software;
         #[cfg(test)]
@@ -203,7 +209,7 @@ impl Device {
             Some(region) => (GrantMethod::WindowOnRegion, region),
         };
         let core_count = std::thread::available_parallelism().map_or(1, usize::from);
-        let pollers_max = core_count.min(context.vector_count().max(2) as usize);
+        let pollers_max = core_count.min(context.completion_vector_count().max(2) as usize);
         tracing::info!(
             device = context.name(),
             ?grant_method,
@@ -226,7 +232,7 @@ impl Device {
                 .max_qp_rd_atom
                 .min(attributes.max_qp_init_rd_atom)
                 .clamp(1, OUTSTANDING_READS_MAX) as u8,
-            links: Arc::default(),
+            completion_handlers: Arc::default(),
             pool,
         }))
     }
@@ -245,8 +251,9 @@ impl Device {
                 poller.clone()
             }
             _ => {
-                let completion_vector = pollers.len() as u32 % self.context.vector_count();
-                let (links, numa_node) = (self.links.clone(), self.numa_node);
+                let completion_vector =
+                    pollers.len() as u32 % self.context.completion_vector_count();
+                let (links, numa_node) = (self.completion_handlers.clone(), self.numa_node);
                 let poller = Poller::create(
                     &self.context,
                     numa_node,
@@ -270,14 +277,14 @@ impl Device {
     /// Allocates message memory for one connection.
     pub(super) fn allocate_message_slots(self: &Arc<Self>) -> io::Result<MessageSlots> {
         let mut message_pool = self.message_pool.lock();
-        if message_pool.free_slots.is_empty() {
+        if message_pool.free_slot_sets.is_empty() {
             let chunk = Arc::new(MessageChunk::register(&self.domain)?);
             message_pool
-                .free_slots
+                .free_slot_sets
                 .extend((0..CONNECTIONS_PER_CHUNK).map(|index| (chunk.clone(), index)));
         }
         let (chunk, index) = message_pool
-            .free_slots
+            .free_slot_sets
             .pop()
             .ok_or(io::ErrorKind::OutOfMemory)?;
         Ok(MessageSlots {
@@ -290,7 +297,7 @@ impl Device {
 
 #[derive(Default)]
 struct MessagePool {
-    free_slots: Vec<(Arc<MessageChunk>, usize)>,
+    free_slot_sets: Vec<(Arc<MessageChunk>, usize)>,
 }
 
 /// Registered memory for the messages of several connections.
@@ -338,7 +345,7 @@ impl MessageSlots {
     /// # Safety
     /// The device must not access the slot while the slice is in use: the slot's receive must have
     /// completed, and must not have been posted again.
-    pub(super) unsafe fn received(&self, slot: usize, bytes: usize) -> &[u8] {
+    pub(super) unsafe fn received_data(&self, slot: usize, bytes: usize) -> &[u8] {
         // SAFETY: the range is inside the chunk's mapping and initialised (a new memfd is zeroed);
         // the caller guarantees the rest.
         unsafe {
@@ -373,7 +380,7 @@ impl Drop for MessageSlots {
         self.device
             .message_pool
             .lock()
-            .free_slots
+            .free_slot_sets
             .push((self.chunk.clone(), self.index_in_chunk));
     }
 }

@@ -9,7 +9,7 @@
 //! regions and windows.
 
 use super::context::{Context, OpenDevice};
-use super::return_code::check;
+use super::return_code::check_return_code;
 use rdma_sys::{
     ibv_access_flags, ibv_ack_cq_events, ibv_alloc_mw, ibv_alloc_pd, ibv_comp_channel, ibv_cq,
     ibv_create_comp_channel, ibv_create_cq, ibv_dealloc_mw, ibv_dealloc_pd, ibv_dereg_mr,
@@ -87,7 +87,7 @@ impl Drop for ProtectionDomain {
         // each holds it by `Arc`.
         log_if_failed(
             "deallocate a protection domain",
-            check(unsafe { ibv_dealloc_pd(self.domain.as_ptr()) }),
+            check_return_code(unsafe { ibv_dealloc_pd(self.domain.as_ptr()) }),
         );
     }
 }
@@ -184,7 +184,7 @@ impl Region {
     ///
     /// # Safety
     /// As for [`Region::register`].
-    pub(super) unsafe fn register_pool(
+    pub(super) unsafe fn register_with_relaxed_ordering(
         domain: &Arc<ProtectionDomain>,
         memory: *mut u8,
         bytes: usize,
@@ -261,7 +261,7 @@ impl Region {
         let this = ManuallyDrop::new(self);
         // SAFETY: we registered the region, and it is deregistered only once: `ManuallyDrop`
         // prevents `drop` from running if this call succeeds.
-        match check(unsafe { ibv_dereg_mr(this.region.as_ptr()) }) {
+        match check_return_code(unsafe { ibv_dereg_mr(this.region.as_ptr()) }) {
             Ok(()) => {
                 // SAFETY: the field is read once, and the value it came from is never used again.
                 drop(unsafe { std::ptr::read(&raw const this.domain) });
@@ -279,7 +279,7 @@ impl Drop for Region {
         // every struct that holds both a window and its region declares the window first.
         log_if_failed(
             "deregister memory",
-            check(unsafe { ibv_dereg_mr(self.region.as_ptr()) }),
+            check_return_code(unsafe { ibv_dereg_mr(self.region.as_ptr()) }),
         );
     }
 }
@@ -333,7 +333,7 @@ impl Drop for MemoryWindow {
         // in progress or can succeed.
         log_if_failed(
             "deallocate a memory window",
-            check(unsafe { ibv_dealloc_mw(self.window.as_ptr()) }),
+            check_return_code(unsafe { ibv_dealloc_mw(self.window.as_ptr()) }),
         );
     }
 }
@@ -391,7 +391,7 @@ impl Drop for CompletionChannel {
         // `Arc`.
         log_if_failed(
             "destroy a completion channel",
-            check(unsafe { ibv_destroy_comp_channel(self.channel.as_ptr()) }),
+            check_return_code(unsafe { ibv_destroy_comp_channel(self.channel.as_ptr()) }),
         );
     }
 }
@@ -439,7 +439,7 @@ impl CompletionQueue {
     /// Requests an event for the next completion.
     pub(super) fn arm(&self) -> io::Result<()> {
         // SAFETY: a live queue.
-        check(unsafe { ibv_req_notify_cq(self.queue.as_ptr(), 0) })
+        check_return_code(unsafe { ibv_req_notify_cq(self.queue.as_ptr(), 0) })
     }
 
     /// Polls completions into `completions`, and returns how many it stored.
@@ -462,7 +462,7 @@ impl Drop for CompletionQueue {
         // `Arc`. Every event was acknowledged when it was taken.
         log_if_failed(
             "destroy a completion queue",
-            check(unsafe { ibv_destroy_cq(self.queue.as_ptr()) }),
+            check_return_code(unsafe { ibv_destroy_cq(self.queue.as_ptr()) }),
         );
     }
 }

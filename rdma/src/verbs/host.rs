@@ -4,7 +4,7 @@
 //! protection domain. The registration allows only local access and window binding, so it gives
 //! peers no access. The exception is a grant on a device that needs a registration of exactly the
 //! granted range ([`super::link::window`]): then only that range is registered. A failed
-//! registration is retried only after `RETRY_DELAY`, since a transfer would otherwise retry it for
+//! registration is retried only after `REGISTRATION_RETRY_DELAY`, since a transfer would otherwise retry it for
 //! every chunk.
 //!
 //! Invariant: a registration never outlives its memory. [`AdoptedMemory`] drops its registrations
@@ -19,12 +19,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Minimum delay before a failed registration is retried.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+const REGISTRATION_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The registration of a whole `AdoptedMemory` with one device.
-pub(super) struct HostRegistration(Region);
+pub(super) struct AdoptedMemoryRegistration(Region);
 
-impl HostRegistration {
+impl AdoptedMemoryRegistration {
     pub(super) fn region(&self) -> &Region {
         &self.0
     }
@@ -32,15 +32,15 @@ impl HostRegistration {
 
 impl Device {
     /// Returns the memory's registration with this device, creating it on first use.
-    pub(super) fn get_or_register_host_memory(
+    pub(super) fn get_or_register_adopted_memory(
         &self,
         host_memory: &AdoptedMemory,
-    ) -> io::Result<Arc<HostRegistration>> {
+    ) -> io::Result<Arc<AdoptedMemoryRegistration>> {
         let mut registration_state = host_memory.registrations.lock();
         let mut registrations = registration_state
             .entries
             .iter()
-            .filter_map(|entry| entry.clone().downcast::<HostRegistration>().ok());
+            .filter_map(|entry| entry.clone().downcast::<AdoptedMemoryRegistration>().ok());
         if let Some(existing_registration) =
             registrations.find(|entry| entry.0.belongs_to(&self.domain))
         {
@@ -48,7 +48,7 @@ impl Device {
         }
         if registration_state
             .last_failure_at
-            .is_some_and(|failed_at| failed_at.elapsed() < RETRY_DELAY)
+            .is_some_and(|failed_at| failed_at.elapsed() < REGISTRATION_RETRY_DELAY)
         {
             return Err(io::Error::other(
                 "the RDMA device recently failed to register this memory; not retrying yet",
@@ -80,19 +80,19 @@ impl Device {
             );
             registration_state.last_failure_at = Some(Instant::now());
         })?;
-        let registration = Arc::new(HostRegistration(region));
+        let registration = Arc::new(AdoptedMemoryRegistration(region));
         host_memory.counters().record_registration();
         registration_state.entries.push(registration.clone());
         Ok(registration)
     }
 
     /// Returns the memory's lkey, or `None` if the memory is not registered with this device.
-    pub(super) fn host_local_key(&self, host_memory: &AdoptedMemory) -> Option<u32> {
+    pub(super) fn adopted_memory_local_key(&self, host_memory: &AdoptedMemory) -> Option<u32> {
         let registration_state = host_memory.registrations.lock();
         let mut registrations = registration_state
             .entries
             .iter()
-            .filter_map(|entry| entry.downcast_ref::<HostRegistration>());
+            .filter_map(|entry| entry.downcast_ref::<AdoptedMemoryRegistration>());
         registrations
             .find(|entry| entry.0.belongs_to(&self.domain))
             .map(|entry| entry.0.local_key())

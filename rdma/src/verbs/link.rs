@@ -59,7 +59,7 @@ pub(crate) struct VerbsLink {
     /// When the connection's task next wakes up without being notified.
     pub(super) next_wakeup: Mutex<Instant>,
     weak_self: Weak<Self>,
-    pub(super) queue_pair: DeviceQueuePair,
+    pub(super) device_qp: DeviceQueuePair,
     pub(super) message_slots: MessageSlots,
     pub(super) cq_reservation: CqReservation,
     /// Unbound memory windows for future grants, in the order in which they were freed.
@@ -81,7 +81,7 @@ impl VerbsLink {
         message_slots: MessageSlots,
         initial_credits: u32,
     ) -> Arc<Self> {
-        let connection_number = device.links.allocate_number();
+        let connection_number = device.completion_handlers.allocate_number();
         let link = Arc::new_cyclic(|weak_self| Self {
             pair,
             shutdown: ShutdownSignal::default(),
@@ -90,14 +90,16 @@ impl VerbsLink {
             task_notify: Notify::new(),
             next_wakeup: Mutex::new(Instant::now()),
             weak_self: weak_self.clone(),
-            queue_pair: device_queue_pair,
+            device_qp: device_queue_pair,
             message_slots,
             cq_reservation,
             free_windows: Mutex::default(),
             cm: cm_endpoint,
             device: device.clone(),
         });
-        device.links.insert(connection_number, link.downgrade());
+        device
+            .completion_handlers
+            .insert(connection_number, link.downgrade());
         link
     }
 
@@ -138,7 +140,7 @@ impl VerbsLink {
                             signalled: signalled && i + 1 == request_count,
                             data,
                         });
-                state.outbox.extend(queued_requests);
+                state.data_queue.extend(queued_requests);
             }
         }
         self.post_queued();
@@ -154,9 +156,12 @@ impl VerbsLink {
                 bytes: bytes as u32,
                 key: match host_memory {
                     None => self.device.region.local_key(),
-                    // `register_host_memory` must have been called before posting. If it was not,
+                    // `register_adopted_memory` must have been called before posting. If it was not,
                     // the key is 0 and the device rejects the request.
-                    Some(host_memory) => self.device.host_local_key(host_memory).unwrap_or(0),
+                    Some(host_memory) => self
+                        .device
+                        .adopted_memory_local_key(host_memory)
+                        .unwrap_or(0),
                 },
             };
         match operation {
@@ -168,7 +173,9 @@ impl VerbsLink {
                 let source_buffer =
                     to_local_buffer(source.pool_offset(), source.len(), source.adopted_memory());
                 if let Some(host_memory) = source.adopted_memory() {
-                    host_memory.counters().record_transfer(source.len());
+                    host_memory
+                        .counters()
+                        .record_zero_copy_transfer(source.len());
                 }
                 vec![DataRequest::Write {
                     local: source_buffer,
@@ -208,17 +215,17 @@ impl VerbsLink {
 
     /// Registers externally owned memory with the device, for an operation that is about to be
     /// posted.
-    pub(crate) fn register_host_memory(
+    pub(crate) fn register_adopted_memory(
         &self,
         host_memory: &Arc<AdoptedMemory>,
     ) -> Result<(), OperationError> {
         self.device
-            .get_or_register_host_memory(host_memory)
+            .get_or_register_adopted_memory(host_memory)
             .map(drop)
             .map_err(|_| OperationError::LocalProtection)
     }
 
-    pub(super) fn post_binding(&self, binding: Arc<WindowBinding>) {
+    pub(super) fn post_window_bind(&self, binding: Arc<WindowBinding>) {
         self.state
             .lock()
             .control_queue
@@ -228,7 +235,7 @@ impl VerbsLink {
 
     /// Cancels a memory window binding that has not been posted yet. Returns whether the binding
     /// was still queued.
-    pub(super) fn cancel_binding(&self, binding: &Arc<WindowBinding>) -> bool {
+    pub(super) fn cancel_window_bind(&self, binding: &Arc<WindowBinding>) -> bool {
         let mut state = self.state.lock();
         let is_this_binding = |request: &ControlRequest| matches!(request, ControlRequest::Bind(other) if Arc::ptr_eq(other, binding));
         let position = state.control_queue.iter().position(is_this_binding);
@@ -264,10 +271,10 @@ impl VerbsLink {
     /// access their memory.
     pub(super) fn start_closing(&self, failed_operations: Vec<Operation>, bye: Option<Bye>) {
         let mut state = self.state.lock();
-        state.outbox.clear();
+        state.data_queue.clear();
         let State {
             control_queue,
-            unclosed_windows,
+            windows_to_deallocate: unclosed_windows,
             ..
         } = &mut *state;
         for request in control_queue.drain(..) {
@@ -291,7 +298,8 @@ impl VerbsLink {
             (0, false, Vec::new());
         {
             let mut state = self.state.lock();
-            let completed_index = (request_number.wrapping_sub(state.oldest_posted_number as u32)
+            let completed_index = (request_number
+                .wrapping_sub(state.oldest_posted_request_number as u32)
                 & !RECEIVE_FLAG) as usize;
             if completed_index >= state.posted_requests.len() {
                 return;
@@ -300,15 +308,15 @@ impl VerbsLink {
                 let Some(posted_request) = state.posted_requests.pop_front() else {
                     break;
                 };
-                state.oldest_posted_number += 1;
+                state.oldest_posted_request_number += 1;
                 let has_failed = is_error && i == completed_index;
                 let is_failed_operation =
                     has_failed && matches!(posted_request.kind, PostedKind::Data);
                 has_operation_failed |= is_failed_operation;
                 last_completed_sequence = last_completed_sequence.max(if is_failed_operation {
-                    posted_request.sequence - 1
+                    posted_request.operation_sequence - 1
                 } else {
-                    posted_request.last_completed_sequence
+                    posted_request.completes_through_sequence
                 });
                 closed_windows.extend(state.retire(posted_request, !has_failed));
             }

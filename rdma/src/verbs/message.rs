@@ -24,7 +24,7 @@ pub(super) const GREETING_BYTES: usize = 12;
 const MAGIC: [u8; 4] = *b"10-4";
 const VERSION: u8 = 1;
 /// Set in a `Bye`'s error code if the `Bye`'s recipient posted the failed operation.
-const RECEIVER_ERROR_FLAG: u32 = 0x100;
+const RECIPIENT_OPERATION_FLAG: u32 = 0x100;
 
 /// The header of a SEND.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -64,7 +64,7 @@ impl Header {
             Kind::Credits => (2, 0, 0),
             Kind::Bye(Bye::Closed) => (3, 0, 0),
             Kind::Bye(Bye::SenderError(error)) => (3, 0, error.code()),
-            Kind::Bye(Bye::ReceiverError(error)) => (3, 0, RECEIVER_ERROR_FLAG | error.code()),
+            Kind::Bye(Bye::ReceiverError(error)) => (3, 0, RECIPIENT_OPERATION_FLAG | error.code()),
         };
         let mut bytes = [0; HEADER_BYTES];
         bytes[..2].copy_from_slice(&[kind, flags]);
@@ -82,11 +82,11 @@ impl Header {
             (1, _) => Kind::Fragment { last: flags == 1 },
             (2, _) => Kind::Credits,
             (3, 0) => Kind::Bye(Bye::Closed),
-            (3, code) if code & RECEIVER_ERROR_FLAG == 0 => {
-                Kind::Bye(Bye::SenderError(OperationError::from_code(code)))
+            (3, code) if code & RECIPIENT_OPERATION_FLAG == 0 => {
+                Kind::Bye(Bye::SenderError(OperationError::from_wire_code(code)))
             }
-            (3, code) => Kind::Bye(Bye::ReceiverError(OperationError::from_code(
-                code & !RECEIVER_ERROR_FLAG,
+            (3, code) => Kind::Bye(Bye::ReceiverError(OperationError::from_wire_code(
+                code & !RECIPIENT_OPERATION_FLAG,
             ))),
             _ => return None,
         };
@@ -103,7 +103,7 @@ impl Header {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Greeting {
     /// The number of receives that the peer may consume before it gets any credits back.
-    pub(super) receives: u16,
+    pub(super) initial_credits: u16,
 }
 
 impl Greeting {
@@ -111,7 +111,7 @@ impl Greeting {
         let mut bytes = [0; GREETING_BYTES];
         bytes[..4].copy_from_slice(&MAGIC);
         bytes[4..6].copy_from_slice(&[VERSION, GREETING_BYTES as u8]);
-        bytes[6..8].copy_from_slice(&self.receives.to_le_bytes());
+        bytes[6..8].copy_from_slice(&self.initial_credits.to_le_bytes());
         bytes
     }
 
@@ -120,7 +120,9 @@ impl Greeting {
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let greeting = bytes.first_chunk::<GREETING_BYTES>()?;
         let receives = u16::from_le_bytes(*greeting.get(6..)?.first_chunk()?);
-        let decoded = Self { receives };
+        let decoded = Self {
+            initial_credits: receives,
+        };
         (decoded.encode() == *greeting && receives > 0).then_some(decoded)
     }
 }
@@ -170,9 +172,9 @@ mod tests {
 
         #[test]
         fn greeting_ignores_padding_and_rejects_other_versions(receives in 1u16.., padding in 0usize..196) {
-            let mut bytes = Greeting { receives }.encode().to_vec();
+            let mut bytes = Greeting { initial_credits: receives }.encode().to_vec();
             bytes.resize(bytes.len() + padding, 0);
-            prop_assert_eq!(Greeting::decode(&bytes), Some(Greeting { receives }));
+            prop_assert_eq!(Greeting::decode(&bytes), Some(Greeting { initial_credits: receives }));
             bytes[4] = 2;
             prop_assert_eq!(Greeting::decode(&bytes), None);
             prop_assert_eq!(Greeting::decode(&bytes[..GREETING_BYTES - 1]), None);

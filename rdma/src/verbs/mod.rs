@@ -38,5 +38,6 @@ mod threads;
 pub(crate) use device::{Devices, available};
 pub(crate) use link::VerbsLink;
 pub(crate) use setup::{
-    ConnectRequest, PendingConnection, VerbsListener, accept, connect, handshake, write_setup,
+    ConnectRequest, PendingConnection, VerbsListener, accept, connect, handshake,
+    write_setup_response,
 };

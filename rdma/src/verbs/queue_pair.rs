@@ -8,7 +8,7 @@ use super::binding::WindowBinding;
 use super::cm::CmId;
 use super::completion::CqReservation;
 use super::device::{Device, RECEIVE_SLOTS};
-use super::return_code::check;
+use super::return_code::check_return_code;
 use parking_lot::RwLock;
 use rdma_sys::{
     bind_mw_t, ibv_modify_qp, ibv_mw_bind_info, ibv_post_recv, ibv_post_send, ibv_qp, ibv_qp_attr,
@@ -30,12 +30,12 @@ pub(super) const COMPLETIONS_MAX: u32 =
     (DATA_REQUESTS_MAX + CONTROL_REQUESTS_MAX + RECEIVE_SLOTS) as u32;
 /// SENDs up to this length, including the header, are copied into the work request (sent inline),
 /// and need no registered buffer.
-pub(super) const INLINE_BYTES: usize = 64;
+pub(super) const INLINE_SEND_BYTES_MAX: usize = 64;
 
 pub(super) struct WorkRequest {
     pub(super) id: u64,
     pub(super) signalled: bool,
-    pub(super) work: WorkKind,
+    pub(super) kind: WorkKind,
 }
 
 pub(super) enum WorkKind {
@@ -54,7 +54,7 @@ pub(super) enum WorkKind {
         local: LocalBuffer,
     },
     SendInline {
-        bytes: [u8; INLINE_BYTES],
+        bytes: [u8; INLINE_SEND_BYTES_MAX],
         length: usize,
     },
     Bind(Arc<WindowBinding>),
@@ -75,7 +75,7 @@ pub(super) struct LocalBuffer {
 impl WorkRequest {
     /// Returns the number of bytes that the posting thread copies on a software device.
     pub(super) fn bytes(&self) -> usize {
-        match &self.work {
+        match &self.kind {
             WorkKind::Write { local, .. } | WorkKind::Send { local } => local.bytes as usize,
             WorkKind::Read { .. }
             | WorkKind::SendInline { .. }
@@ -85,17 +85,17 @@ impl WorkRequest {
     }
 }
 
-struct Handle {
+struct QueuePairPointers {
     id: NonNull<rdma_sys::rdma_cm_id>,
     qp: NonNull<ibv_qp>,
 }
 
 // SAFETY: libibverbs and librdmacm are thread-safe.
-unsafe impl Send for Handle {}
+unsafe impl Send for QueuePairPointers {}
 // SAFETY: as above.
-unsafe impl Sync for Handle {}
+unsafe impl Sync for QueuePairPointers {}
 
-pub(super) struct DeviceQueuePair(RwLock<Option<Handle>>);
+pub(super) struct DeviceQueuePair(RwLock<Option<QueuePairPointers>>);
 
 impl DeviceQueuePair {
     /// Creates the queue pair for `cm_id`, which must outlive it.
@@ -112,16 +112,16 @@ impl DeviceQueuePair {
         attributes.cap.max_recv_wr = RECEIVE_SLOTS as u32;
         attributes.cap.max_send_sge = 1;
         attributes.cap.max_recv_sge = 1;
-        attributes.cap.max_inline_data = INLINE_BYTES as u32;
+        attributes.cap.max_inline_data = INLINE_SEND_BYTES_MAX as u32;
         attributes.qp_type = ibv_qp_type::IBV_QPT_RC;
         // SAFETY: the id is live, and the domain and completion queues belong to its device.
-        check(unsafe {
+        check_return_code(unsafe {
             rdma_create_qp(cm_id.as_ptr(), device.domain.as_ptr(), &raw mut attributes)
         })?;
         // SAFETY: the call has set the id's queue pair.
         let qp = NonNull::new(unsafe { (*cm_id.as_ptr()).qp }).ok_or(io::ErrorKind::OutOfMemory)?;
         let cm_id = NonNull::new(cm_id.as_ptr()).ok_or(io::ErrorKind::InvalidInput)?;
-        Ok(Self(RwLock::new(Some(Handle { id: cm_id, qp }))))
+        Ok(Self(RwLock::new(Some(QueuePairPointers { id: cm_id, qp }))))
     }
 
     /// Posts requests in order. On failure, returns the number that were posted.
@@ -152,7 +152,9 @@ impl DeviceQueuePair {
         };
         let mut bad_request = null_mut();
         // SAFETY: a live queue pair; the device owns the slot until the receive completes.
-        check(unsafe { ibv_post_recv(handle.qp.as_ptr(), &raw mut request, &raw mut bad_request) })
+        check_return_code(unsafe {
+            ibv_post_recv(handle.qp.as_ptr(), &raw mut request, &raw mut bad_request)
+        })
     }
 
     /// Returns whether the queue pair is in the error state or destroyed.
@@ -198,7 +200,7 @@ impl DeviceQueuePair {
             unsafe { (zeroed::<ibv_qp_attr>(), zeroed::<ibv_qp_init_attr>()) };
         let mask = ibv_qp_attr_mask::IBV_QP_AV.0 as i32;
         // SAFETY: a live queue pair and structures of the right types.
-        check(unsafe {
+        check_return_code(unsafe {
             ibv_query_qp(
                 qp.as_ptr(),
                 &raw mut attributes,
@@ -268,13 +270,14 @@ pub(super) unsafe fn enter_error_state(qp: NonNull<ibv_qp>) {
     attributes.qp_state = ibv_qp_state::IBV_QPS_ERR;
     let mask = ibv_qp_attr_mask::IBV_QP_STATE.0 as i32;
     // SAFETY: a live queue pair and a structure of the right type.
-    if let Err(error) = check(unsafe { ibv_modify_qp(qp.as_ptr(), &raw mut attributes, mask) }) {
+    let code = unsafe { ibv_modify_qp(qp.as_ptr(), &raw mut attributes, mask) };
+    if let Err(error) = check_return_code(code) {
         tracing::debug!(%error, "failed to move a queue pair to the error state");
     }
 }
 
 fn to_sge(request: &WorkRequest) -> ibv_sge {
-    match &request.work {
+    match &request.kind {
         WorkKind::Write { local, .. } | WorkKind::Read { local, .. } | WorkKind::Send { local } => {
             ibv_sge {
                 addr: local.address,
@@ -310,7 +313,7 @@ unsafe fn to_send_wr(request: &WorkRequest, sge: &mut ibv_sge) -> ibv_send_wr {
         send_wr.sg_list = sge;
         send_wr.num_sge = 1;
     }
-    match &request.work {
+    match &request.kind {
         WorkKind::Write {
             address,
             key,

@@ -5,7 +5,7 @@ use std::io;
 
 /// Converts a return code to a `Result`. `ibv_*` functions return the error number, while `rdma_*`
 /// functions return -1 and set `errno`; both conventions are handled.
-pub(super) fn check(code: c_int) -> io::Result<()> {
+pub(super) fn check_return_code(code: c_int) -> io::Result<()> {
     match code {
         0 => Ok(()),
         -1 => Err(io::Error::last_os_error()),

@@ -11,7 +11,7 @@ use super::stream::MessageStream;
 use crate::handshake::{Session, accept_session};
 use crate::local::LocalEnd;
 use crate::setup::{Role, SETUP_BYTES, Setup, SetupKind};
-use crate::wire::Protection;
+use crate::wire::ConnectionEncryption;
 use crate::{ClusterKey, ConnectError, ConnectionError, OperationError, Provider};
 use std::io;
 use std::net::SocketAddr;
@@ -23,7 +23,7 @@ use tokio::time::sleep;
 /// Interval between a listener's attempts to bind again after its device was removed.
 const REBIND_INTERVAL: Duration = Duration::from_secs(1);
 const GREETING: Greeting = Greeting {
-    receives: DATA_RECEIVES as u16,
+    initial_credits: DATA_RECEIVES as u16,
 };
 
 /// A connection whose setup is not finished. Dropping it closes the connection.
@@ -44,13 +44,13 @@ impl PendingConnection {
     fn finish(
         mut self,
         peer_private_data: Vec<u8>,
-        protection: Protection,
+        protection: ConnectionEncryption,
     ) -> Result<Arc<VerbsLink>, ConnectError> {
         let link = self.link.take().ok_or(ConnectError::Timeout)?;
         // These two values are set only here, so `set` cannot fail.
         let _ = (
             link.pair.peer_private_data.set(peer_private_data),
-            link.pair.protection.set(protection),
+            link.pair.encryption_state.set(protection),
         );
         Ok(link)
     }
@@ -79,10 +79,10 @@ fn create_link(
     let reservation = device.reserve(COMPLETIONS_MAX)?;
     let slots = device.allocate_message_slots()?;
     let device_queue_pair = DeviceQueuePair::create(&device, &cm_endpoint.id, &reservation)?;
-    let mut pair = local_end.unconnected_queue_pair();
-    pair.pool = device.numa_local_pool();
+    let mut connection_state = local_end.unconnected_queue_pair();
+    connection_state.pool = device.numa_local_pool();
     let link = VerbsLink::new(
-        pair,
+        connection_state,
         &device,
         cm_endpoint,
         reservation,
@@ -119,13 +119,13 @@ pub(crate) async fn connect(
             ));
         }
     };
-    link.add_credits(greeting.receives);
+    link.add_credits(greeting.initial_credits);
     link.start();
     let mut pending_connection = PendingConnection::new(link);
     let session = local_end
-        .authenticate(&mut pending_connection.stream)
+        .authenticate_as_initiator(&mut pending_connection.stream)
         .await?;
-    let encryption_offer = local_end.encryption_offer();
+    let encryption_offer = local_end.payload_encryption_offer();
     let request = Setup {
         encryption: encryption_offer,
         ..local_end.setup_message(SetupKind::Request, Provider::Verbs, private_data)
@@ -136,10 +136,10 @@ pub(crate) async fn connect(
     pending_connection.stream.write_all(&request).await?;
     let response = read_setup(&mut pending_connection, &session.key, Role::Acceptor).await?;
     let protection = session
-        .into_protection(
+        .into_encryption_state(
             &mut pending_connection.stream,
             encryption_offer,
-            response.negotiate_encryption(encryption_offer)?,
+            response.check_response(encryption_offer)?,
         )
         .await?;
     pending_connection.finish(response.private_data, protection)
@@ -259,7 +259,7 @@ pub(crate) async fn handshake(
         greeting,
     } = request;
     cm_endpoint.set_ack_timeout();
-    let link = create_link(local_end, devices, cm_endpoint, greeting.receives)?;
+    let link = create_link(local_end, devices, cm_endpoint, greeting.initial_credits)?;
     link.cm
         .accept(GREETING, link.device.max_outstanding_reads)?;
     match link.cm.next_event().await? {
@@ -285,13 +285,13 @@ pub(crate) async fn accept(
     request: Setup,
     private_data: Vec<u8>,
 ) -> Result<Arc<VerbsLink>, ConnectError> {
-    let encryption_offer = local_end.encryption_offer();
+    let encryption_offer = local_end.payload_encryption_offer();
     let is_encrypted = match encryption_offer.negotiate(request.encryption) {
         Ok(is_encrypted) => is_encrypted,
         Err(error) => {
-            write_setup(
+            write_setup_response(
                 &mut pending_connection,
-                &local_end.plain_text_rejection(Provider::Verbs),
+                &local_end.encryption_required_message(Provider::Verbs),
                 &session.key,
             )
             .await?;
@@ -299,9 +299,9 @@ pub(crate) async fn accept(
         }
     };
     let response = local_end.accept_message(Provider::Verbs, is_encrypted, private_data);
-    write_setup(&mut pending_connection, &response, &session.key).await?;
+    write_setup_response(&mut pending_connection, &response, &session.key).await?;
     let protection = session
-        .into_protection(
+        .into_encryption_state(
             &mut pending_connection.stream,
             encryption_offer,
             is_encrypted,
@@ -311,7 +311,7 @@ pub(crate) async fn accept(
 }
 
 /// Sends the acceptor's `Setup` response.
-pub(crate) async fn write_setup(
+pub(crate) async fn write_setup_response(
     pending_connection: &mut PendingConnection,
     setup: &Setup,
     session_key: &ClusterKey,

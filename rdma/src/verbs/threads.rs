@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::io;
 use tokio::runtime::{Builder, Handle, Runtime};
 
-const THREADS_MAX: usize = 8;
+const THREADS_PER_NUMA_NODE_MAX: usize = 8;
 
 static RUNTIMES: Mutex<BTreeMap<usize, Runtime>> = Mutex::new(BTreeMap::new());
 
@@ -33,7 +33,7 @@ pub(super) fn runtime_for_numa_node(node: Option<usize>) -> io::Result<Handle> {
     runtimes.insert(node, runtime);
     tracing::info!(
         node,
-        threads = cpus.len().min(THREADS_MAX),
+        threads = cpus.len().min(THREADS_PER_NUMA_NODE_MAX),
         "started completion polling threads on the RDMA device's NUMA node"
     );
     Ok(handle)
@@ -50,7 +50,7 @@ fn build_pinned_runtime(node: usize, cpus: &[usize]) -> io::Result<Runtime> {
         }
     };
     Builder::new_multi_thread()
-        .worker_threads(cpus.len().clamp(1, THREADS_MAX))
+        .worker_threads(cpus.len().clamp(1, THREADS_PER_NUMA_NODE_MAX))
         .thread_name(format!("rdma-numa-{node}"))
         .on_thread_start(pin_thread)
         .enable_all()

@@ -22,7 +22,7 @@ use tokio::net::TcpStream;
 
 /// The encryption state of a connection.
 #[derive(Default)]
-pub(crate) struct Protection {
+pub(crate) struct ConnectionEncryption {
     /// A value derived from this connection's keys. Clients include it in their login messages, so
     /// that a login cannot be replayed on another connection. `None` if the connection is not
     /// encrypted.
@@ -77,7 +77,7 @@ impl EncryptionOffer {
     /// Returns this end's offer for a connection with direct memory access (`shm` or `verbs`). With
     /// `Auto`, the offer is only `Supported`, because encrypting would remove the speed advantage
     /// of these transports.
-    pub(crate) fn for_payloads(encryption: WireEncryption) -> Self {
+    pub(crate) fn for_direct_memory_access(encryption: WireEncryption) -> Self {
         match encryption {
             WireEncryption::Never => Self::PlainText,
             WireEncryption::Auto => Self::Supported,

@@ -106,8 +106,8 @@ impl EncryptedWrite {
 }
 
 struct DirectionKeys {
-    messages: RecordKeys,
-    writes: RecordKeys,
+    keys_for_messages: RecordKeys,
+    keys_for_writes: RecordKeys,
     /// Set after an invalid message. All later messages are rejected.
     has_seen_invalid_message: bool,
 }
@@ -148,8 +148,8 @@ impl PayloadCipher {
     ) -> Self {
         let new_direction_keys = |(message_keys, write_keys)| {
             Mutex::new(DirectionKeys {
-                messages: message_keys,
-                writes: write_keys,
+                keys_for_messages: message_keys,
+                keys_for_writes: write_keys,
                 has_seen_invalid_message: false,
             })
         };
@@ -169,7 +169,7 @@ impl PayloadCipher {
     pub(crate) fn open(
         &self,
         message: &[u8],
-    ) -> Option<(Option<(WriteNotice, WriteKey)>, MessageBody)> {
+    ) -> Option<(Option<(WriteNotice, WriteDecryptionKey)>, MessageBody)> {
         let mut incoming = self.incoming.lock();
         if incoming.has_seen_invalid_message {
             return None;
@@ -182,12 +182,12 @@ impl PayloadCipher {
 
 /// The cipher key and nonce for decrypting one received WRITE, until that WRITE is matched to its
 /// grant.
-pub(crate) struct WriteKey {
+pub(crate) struct WriteDecryptionKey {
     key: Arc<LessSafeKey>,
     nonce: Nonce,
 }
 
-impl WriteKey {
+impl WriteDecryptionKey {
     pub(crate) fn into_encrypted_write(
         self,
         offset: usize,
@@ -205,9 +205,12 @@ impl WriteKey {
 }
 
 impl DirectionKeys {
-    fn open(&mut self, message: &[u8]) -> Option<(Option<(WriteNotice, WriteKey)>, MessageBody)> {
+    fn open(
+        &mut self,
+        message: &[u8],
+    ) -> Option<(Option<(WriteNotice, WriteDecryptionKey)>, MessageBody)> {
         let mut message = message.to_vec();
-        let (key, nonce) = self.messages.next_key_and_nonce();
+        let (key, nonce) = self.keys_for_messages.next_key_and_nonce();
         let plaintext = key.open_in_place(nonce, Aad::empty(), &mut message).ok()?;
         let (kind, rest) = plaintext.split_first()?;
         let (announced_write, rest) = match kind {
@@ -215,11 +218,11 @@ impl DirectionKeys {
             _ => {
                 let (notice_bytes, rest) = rest.split_first_chunk()?;
                 let notice = WriteNotice::decode(notice_bytes)?;
-                let (key, nonce) = self.writes.next_key_and_nonce();
+                let (key, nonce) = self.keys_for_writes.next_key_and_nonce();
                 (
                     Some((
                         notice,
-                        WriteKey {
+                        WriteDecryptionKey {
                             key: key.clone(),
                             nonce,
                         },
@@ -248,7 +251,7 @@ impl EncryptGuard<'_> {
         remote_key: u64,
         address: u64,
     ) -> WriteNotice {
-        let (cipher, nonce) = self.0.writes.next_key_and_nonce();
+        let (cipher, nonce) = self.0.keys_for_writes.next_key_and_nonce();
         let computed_tag = cipher
             .seal_in_place_separate_tag(nonce, Aad::empty(), plaintext)
             .expect("a write is within AES-GCM's length limit");
@@ -280,7 +283,7 @@ impl EncryptGuard<'_> {
             .iter()
             .for_each(|notice| bytes.extend_from_slice(&notice.encode()));
         bytes.extend_from_slice(body_bytes);
-        let (cipher, nonce) = self.0.messages.next_key_and_nonce();
+        let (cipher, nonce) = self.0.keys_for_messages.next_key_and_nonce();
         cipher
             .seal_in_place_append_tag(nonce, Aad::empty(), &mut bytes)
             .expect("a message is within AES-GCM's length limit");
@@ -362,7 +365,7 @@ mod tests {
             let (sender, receiver) = cipher_pair();
             let plaintext = payload.clone();
             let mut outgoing = sender.outgoing.lock();
-            let (cipher, nonce) = outgoing.messages.next_key_and_nonce();
+            let (cipher, nonce) = outgoing.keys_for_messages.next_key_and_nonce();
             cipher.seal_in_place_append_tag(nonce, Aad::empty(), &mut payload).unwrap();
             match receiver.open(&payload) {
                 Some((None, MessageBody::Message(message))) => prop_assert_eq!(&message[..], &plaintext[1..]),

@@ -3,25 +3,25 @@
 
 use super::keys::SharedSecret;
 use super::legacy::{self, record};
-use super::tls::{self, Tls};
+use super::tls::{self, TlsSession};
 use aws_lc_rs::error::Unspecified;
 use std::io;
 
 /// The ciphers for both directions of an encrypted stream. `channel_binding` is a value unique to
 /// this stream, which clients include in logins so that they cannot be replayed on another stream.
-pub(crate) struct Channel {
+pub(crate) struct StreamCiphers {
     pub(crate) sealer: Sealer,
     pub(crate) opener: Opener,
     pub(crate) channel_binding: [u8; 32],
 }
 
 /// The result of a key exchange.
-pub(crate) enum KeyExchange {
-    Tls(Box<Tls>),
+pub(crate) enum KeyExchangeResult {
+    Tls(Box<TlsSession>),
     Legacy(Box<SharedSecret>),
 }
 
-impl KeyExchange {
+impl KeyExchangeResult {
     pub(crate) fn secret(&self) -> &SharedSecret {
         match self {
             Self::Tls(tls) => &tls.secret,
@@ -29,7 +29,7 @@ impl KeyExchange {
         }
     }
 
-    pub(crate) fn into_channel(self, is_initiator: bool) -> Result<Channel, Unspecified> {
+    pub(crate) fn into_channel(self, is_initiator: bool) -> Result<StreamCiphers, Unspecified> {
         let channel_binding = self.secret().derive_bytes("binding")?;
         let (sealer, opener) = match self {
             Self::Tls(tls) => {
@@ -41,7 +41,7 @@ impl KeyExchange {
                 (Protocol::Legacy(sealer), Protocol::Legacy(opener))
             }
         };
-        Ok(Channel {
+        Ok(StreamCiphers {
             sealer: Sealer(sealer),
             opener: Opener(opener),
             channel_binding,

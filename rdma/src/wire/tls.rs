@@ -32,7 +32,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use zeroize::Zeroizing;
 
 const EXPORTER_LABEL: &[u8] = b"EXPORTER-tenfour-v1";
-const HEADER_BYTES: usize = 5;
+const TLS_RECORD_HEADER_BYTES: usize = 5;
 /// Maximum plain-text length of a record.
 const PLAINTEXT_BYTES_MAX: usize = 16 << 10;
 /// Size of one read from the stream: eight full TLS records, each with 22 bytes of overhead. rustls
@@ -40,14 +40,14 @@ const PLAINTEXT_BYTES_MAX: usize = 16 << 10;
 const RECEIVE_BUFFER_BYTES: usize = 8 * (PLAINTEXT_BYTES_MAX + 22);
 
 /// A TLS session whose peer has been authenticated by its confirmation.
-pub(crate) struct Tls {
+pub(crate) struct TlsSession {
     connection: Connection,
     /// The secret exported from the TLS session. The channel binding and the keys for one-sided
     /// writes are derived from it.
     pub(crate) secret: SharedSecret,
 }
 
-impl Tls {
+impl TlsSession {
     /// Runs the TLS handshake, and exchanges confirmations. Returns `None` if the peer's
     /// confirmation is wrong.
     ///
@@ -142,13 +142,15 @@ async fn receive_record(
     connection: &mut Connection,
     stream: &mut (impl AsyncRead + Unpin),
 ) -> io::Result<()> {
-    let mut record = vec![0; HEADER_BYTES];
+    let mut record = vec![0; TLS_RECORD_HEADER_BYTES];
     stream.read_exact(&mut record).await?;
     record.resize(
-        HEADER_BYTES + usize::from(u16::from_be_bytes([record[3], record[4]])),
+        TLS_RECORD_HEADER_BYTES + usize::from(u16::from_be_bytes([record[3], record[4]])),
         0,
     );
-    stream.read_exact(&mut record[HEADER_BYTES..]).await?;
+    stream
+        .read_exact(&mut record[TLS_RECORD_HEADER_BYTES..])
+        .await?;
     let mut rest = &record[..];
     while !rest.is_empty() {
         rest = &rest[feed_records(connection, rest)?..];
@@ -374,13 +376,13 @@ mod tests {
     use rustls::{NamedGroup, ProtocolVersion};
     use tokio::io::duplex;
 
-    fn establish(initiator_key: u8, acceptor_key: u8) -> (Option<Tls>, Option<Tls>) {
+    fn establish(initiator_key: u8, acceptor_key: u8) -> (Option<TlsSession>, Option<TlsSession>) {
         let (mut initiator, mut acceptor) = duplex(1 << 16);
         let keys = ([initiator_key; 32], [acceptor_key; 32]);
         let handshakes = async {
             tokio::try_join!(
-                Tls::establish(&mut initiator, &keys.0, true),
-                Tls::establish(&mut acceptor, &keys.1, false)
+                TlsSession::establish(&mut initiator, &keys.0, true),
+                TlsSession::establish(&mut acceptor, &keys.1, false)
             )
         };
         tokio::runtime::Builder::new_current_thread()
@@ -465,8 +467,8 @@ mod tests {
             }
         };
         let ends = tokio::join!(
-            Tls::establish(&mut initiator, &[1; 32], true),
-            Tls::establish(&mut acceptor, &[1; 32], false),
+            TlsSession::establish(&mut initiator, &[1; 32], true),
+            TlsSession::establish(&mut acceptor, &[1; 32], false),
             relay
         );
         assert!(matches!(ends, (Ok(None), Ok(None), ())));
@@ -528,7 +530,7 @@ mod tests {
         }
 
         #[test]
-        fn a_modified_record_is_rejected(offset in HEADER_BYTES..1022, bit in 0u8..8) {
+        fn a_modified_record_is_rejected(offset in TLS_RECORD_HEADER_BYTES..1022, bit in 0u8..8) {
             let ([(mut sealer, _), (_, mut opener)], mut records) = (connected_ends(), Vec::new());
             sealer.seal([&[3; 1000][..]], usize::MAX, &mut records);
             records[offset] ^= 1 << bit;

@@ -164,7 +164,7 @@ pub fn frozen_buffer(domain: &Domain, bytes: &[u8]) -> Frozen {
 }
 
 /// Returns pseudorandom bytes determined by `seed`.
-pub fn pattern(seed: u64, length: usize) -> Vec<u8> {
+pub fn pseudorandom_bytes(seed: u64, length: usize) -> Vec<u8> {
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut output = vec![0; length];
     for word in output.chunks_mut(8) {

@@ -4,7 +4,8 @@
 //! `conformance_rejections.rs`.
 
 use crate::common::{
-    self, Fabric, LONG_TTL, frozen_buffer, pattern, repetitions, slowdown_factor, with_step_timeout,
+    self, Fabric, LONG_TTL, frozen_buffer, pseudorandom_bytes, repetitions, slowdown_factor,
+    with_step_timeout,
 };
 use bytes::Bytes;
 use tenfour_rdma::{
@@ -17,7 +18,7 @@ on_every_provider!(
     a_read_fetches_exactly_what_was_granted,
     immediate_arrives_after_written_data,
     messages_arrive_whole_and_in_order,
-    a_write_is_placed_before_the_message_after_it,
+    written_data_arrives_before_next_message,
     sixty_four_operations_are_outstanding_in_both_directions,
     posts_beyond_send_queue_depth_stay_in_order,
     one_mebibyte_is_written_and_read_back,
@@ -25,11 +26,11 @@ on_every_provider!(
     many_connections_share_a_domain,
     one_frozen_buffer_fans_out_to_fourteen_connections,
     dropping_a_completion_does_not_cancel_the_operation,
-    dropped_completion_returns_its_memory,
+    memory_is_freed_after_completion_handle_is_dropped,
     pool_pressure_reclaims_completed_operations,
     sealed_grant_returns_its_buffer,
     caller_memory_is_accessed_in_place,
-    caller_memory_works_as_source_and_target,
+    caller_memory_works_as_write_source_and_read_destination,
     caller_memory_is_held_until_grants_end,
 );
 
@@ -60,7 +61,7 @@ async fn write_lands_exactly_in_granted_range(provider: Provider) {
     buffer.fill(0xee);
     let grant = server.grant_write(buffer, 1000..3000, LONG_TTL).unwrap();
     assert_eq!(grant.remote().bytes, 2000);
-    let data = pattern(1, 2000);
+    let data = pseudorandom_bytes(1, 2000);
     client
         .write(frozen_buffer(&fabric.client, &data), grant.remote(), None)
         .await
@@ -86,7 +87,7 @@ async fn write_lands_exactly_in_granted_range(provider: Provider) {
 async fn a_read_fetches_exactly_what_was_granted(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
-    let data = pattern(2, 10_000);
+    let data = pseudorandom_bytes(2, 10_000);
     let grant = server
         .grant_read(frozen_buffer(&fabric.server, &data), 100..9000, LONG_TTL)
         .unwrap();
@@ -112,7 +113,7 @@ async fn immediate_arrives_after_written_data(provider: Provider) {
     let (client, server) = fabric.connect().await;
     for round in 0..repetitions(200) {
         let grant = new_write_grant(&server, &fabric.server, 6000).await;
-        let data = pattern(u64::from(round), 6000);
+        let data = pseudorandom_bytes(u64::from(round), 6000);
         let completion = client
             .post_write(
                 frozen_buffer(&fabric.client, &data),
@@ -144,7 +145,7 @@ async fn messages_arrive_whole_and_in_order(provider: Provider) {
         for (i, length) in lengths.iter().enumerate() {
             // Await only every 50th completion, to keep many sends in flight.
             let completion = client
-                .post_send(pattern(i as u64, *length).into())
+                .post_send(pseudorandom_bytes(i as u64, *length).into())
                 .await
                 .unwrap();
             if i % 50 == 0 {
@@ -157,18 +158,22 @@ async fn messages_arrive_whole_and_in_order(provider: Provider) {
             let Ok(Received::Message(message)) = server.recv().await else {
                 panic!("failed to receive message {i}")
             };
-            assert_eq!(message, pattern(i as u64, *length), "message {i}");
+            assert_eq!(
+                message,
+                pseudorandom_bytes(i as u64, *length),
+                "message {i}"
+            );
         }
     };
     tokio::join!(send_all, receive_all);
 }
 
-async fn a_write_is_placed_before_the_message_after_it(provider: Provider) {
+async fn written_data_arrives_before_next_message(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
     for round in 0..u64::from(repetitions(100)) {
         let grant = new_write_grant(&server, &fabric.server, 100_000).await;
-        let data = pattern(round, 100_000);
+        let data = pseudorandom_bytes(round, 100_000);
         let source = frozen_buffer(&fabric.client, &data);
         let completion = client
             .post_write_then_send(source, grant.remote(), Bytes::from_static(b"placed"))
@@ -196,7 +201,7 @@ async fn sixty_four_operations_are_outstanding_in_both_directions(provider: Prov
         let mut grants = Vec::new();
         for i in 0..32u64 {
             let grant = new_write_grant(&responder, &remote_domain, 5000).await;
-            let source = frozen_buffer(&local_domain, &pattern(i, 5000));
+            let source = frozen_buffer(&local_domain, &pseudorandom_bytes(i, 5000));
             writes.push(
                 initiator
                     .post_write(source, grant.remote(), Some(i as u32))
@@ -205,7 +210,7 @@ async fn sixty_four_operations_are_outstanding_in_both_directions(provider: Prov
             );
             let read_grant = responder
                 .grant_read(
-                    frozen_buffer(&remote_domain, &pattern(i + 100, 3000)),
+                    frozen_buffer(&remote_domain, &pseudorandom_bytes(i + 100, 3000)),
                     0..3000,
                     LONG_TTL,
                 )
@@ -220,7 +225,10 @@ async fn sixty_four_operations_are_outstanding_in_both_directions(provider: Prov
             grants.push((grant, read_grant));
         }
         for (i, read) in reads.into_iter().enumerate() {
-            assert_eq!(&read.await.unwrap()[..], pattern(i as u64 + 100, 3000));
+            assert_eq!(
+                &read.await.unwrap()[..],
+                pseudorandom_bytes(i as u64 + 100, 3000)
+            );
         }
         for (i, write) in writes.into_iter().enumerate() {
             write.await.unwrap();
@@ -233,7 +241,7 @@ async fn sixty_four_operations_are_outstanding_in_both_directions(provider: Prov
             );
         }
         for (i, (grant, _)) in grants.into_iter().enumerate() {
-            assert_eq!(&grant.seal().await[..], pattern(i as u64, 5000));
+            assert_eq!(&grant.seal().await[..], pseudorandom_bytes(i as u64, 5000));
         }
     };
     tokio::join!(
@@ -278,7 +286,7 @@ async fn posts_beyond_send_queue_depth_stay_in_order(provider: Provider) {
 async fn one_mebibyte_is_written_and_read_back(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
-    let data = pattern(9, 1 << 20);
+    let data = pseudorandom_bytes(9, 1 << 20);
     let source = frozen_buffer(&fabric.client, &data);
     for _ in 0..repetitions(20) {
         let grant = new_write_grant(&server, &fabric.server, 1 << 20).await;
@@ -335,7 +343,7 @@ async fn many_connections_share_a_domain(provider: Provider) {
             async move {
                 for round in 0..u64::from(repetitions(20)) {
                     let grant = new_write_grant(server, &fabric.server, 4096).await;
-                    let data = pattern(i as u64 * 1000 + round, 4096);
+                    let data = pseudorandom_bytes(i as u64 * 1000 + round, 4096);
                     client
                         .write(
                             frozen_buffer(&fabric.client, &data),
@@ -373,7 +381,7 @@ async fn one_frozen_buffer_fans_out_to_fourteen_connections(provider: Provider) 
     for _ in 0..14 {
         connection_pairs.push(fabric.connect().await);
     }
-    let data = pattern(3, 14 * 4096);
+    let data = pseudorandom_bytes(3, 14 * 4096);
     let stripe = frozen_buffer(&fabric.client, &data);
     let (mut grants, mut completions) = (Vec::new(), Vec::new());
     for (i, (client, server)) in connection_pairs.iter().enumerate() {
@@ -400,7 +408,7 @@ async fn one_frozen_buffer_fans_out_to_fourteen_connections(provider: Provider) 
 async fn dropping_a_completion_does_not_cancel_the_operation(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
-    let data = pattern(4, 1 << 20);
+    let data = pseudorandom_bytes(4, 1 << 20);
     for round in 0..repetitions(20) {
         let grant = new_write_grant(&server, &fabric.server, 1 << 20).await;
         let completion = client
@@ -450,7 +458,7 @@ async fn dropping_a_completion_does_not_cancel_the_operation(provider: Provider)
     assert!(client.is_connected());
 }
 
-async fn dropped_completion_returns_its_memory(provider: Provider) {
+async fn memory_is_freed_after_completion_handle_is_dropped(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
     let grant = new_write_grant(&server, &fabric.server, 4096).await;
@@ -562,7 +570,7 @@ async fn caller_memory_is_accessed_in_place(provider: Provider) {
         let grant = server
             .grant_write(buffer, 1000..UNALIGNED_BYTES - 1000, LONG_TTL)
             .unwrap();
-        let data = pattern(round, UNALIGNED_BYTES - 2000);
+        let data = pseudorandom_bytes(round, UNALIGNED_BYTES - 2000);
         client
             .write(frozen_buffer(&fabric.client, &data), grant.remote(), None)
             .await
@@ -581,7 +589,7 @@ async fn caller_memory_is_accessed_in_place(provider: Provider) {
         initial_free_bytes,
         "no pool memory should be used"
     );
-    let data = pattern(2, UNALIGNED_BYTES - 2000);
+    let data = pseudorandom_bytes(2, UNALIGNED_BYTES - 2000);
     let source = buffer.freeze();
     assert_eq!(server.can_send_in_place(&source), provider != Provider::Shm);
     match server.grant_read(source.clone(), 1000..UNALIGNED_BYTES - 1000, LONG_TTL) {
@@ -607,10 +615,13 @@ async fn caller_memory_is_accessed_in_place(provider: Provider) {
     .await;
 }
 
-async fn caller_memory_works_as_source_and_target(provider: Provider) {
+async fn caller_memory_works_as_write_source_and_read_destination(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
-    let (data, pool) = (pattern(5, UNALIGNED_BYTES), fabric.client.pool().clone());
+    let (data, pool) = (
+        pseudorandom_bytes(5, UNALIGNED_BYTES),
+        fabric.client.pool().clone(),
+    );
     let source = pool.adopt_bytes(data.clone().into_boxed_slice()).freeze();
     let source_slice = source.slice(1..UNALIGNED_BYTES - 1).unwrap();
     let grant = new_write_grant(&server, &fabric.server, UNALIGNED_BYTES).await;
@@ -653,30 +664,27 @@ async fn caller_memory_works_as_source_and_target(provider: Provider) {
 async fn caller_memory_is_held_until_grants_end(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let pool = fabric.server.pool().clone();
-    let is_adopted_byte_count = |bytes: usize| pool.host_counters().adopted_bytes == bytes as u64;
+    let adopted_bytes_equal = |bytes: usize| pool.host_counters().adopted_bytes == bytes as u64;
     for round in 0..repetitions(40) {
         let (client, server) = fabric.connect().await;
         let buffer = pool.adopt_bytes(vec![0; UNALIGNED_BYTES].into_boxed_slice());
         let grant = server
             .grant_write(buffer, 0..UNALIGNED_BYTES, LONG_TTL)
             .unwrap();
-        assert!(is_adopted_byte_count(UNALIGNED_BYTES));
-        let source = frozen_buffer(&fabric.client, &pattern(7, UNALIGNED_BYTES));
+        assert!(adopted_bytes_equal(UNALIGNED_BYTES));
+        let source = frozen_buffer(&fabric.client, &pseudorandom_bytes(7, UNALIGNED_BYTES));
         let completion = client
             .post_write(source, grant.remote(), None)
             .await
             .unwrap();
         if round % 2 == 0 {
             completion.await.unwrap();
-            assert!(is_adopted_byte_count(UNALIGNED_BYTES));
+            assert!(adopted_bytes_equal(UNALIGNED_BYTES));
         }
         // Whether the WRITE completed or was interrupted, the memory is released once nothing can
         // access it.
         drop(grant);
-        common::eventually("the caller's memory is released", || {
-            is_adopted_byte_count(0)
-        })
-        .await;
+        common::eventually("the caller's memory is released", || adopted_bytes_equal(0)).await;
     }
     // If `grant_write` fails, the error hands the buffer back immediately.
     let (_client, server) = fabric.connect().await;

@@ -2,8 +2,8 @@
 //! rejection leaves both ends of the connection in.
 
 use crate::common::{
-    Fabric, LONG_TTL, endpoint, eventually, frozen_buffer, open, pattern, repetitions, scaled,
-    tunables,
+    Fabric, LONG_TTL, endpoint, eventually, frozen_buffer, open, pseudorandom_bytes, repetitions,
+    scaled, tunables,
 };
 use bytes::Bytes;
 use std::time::Duration;
@@ -14,20 +14,20 @@ use tenfour_rdma::{
 
 on_every_provider!(
     wrong_key_range_or_access_is_rejected,
-    caller_memory_grants_are_equally_strict,
+    invalid_access_to_granted_heap_memory_is_rejected,
     revoked_sealed_and_expired_grants_are_rejected,
     key_is_invalid_on_another_connection,
     random_keys_are_rejected,
-    outstanding_operations_are_flushed_in_order,
+    operations_posted_after_a_failed_one_are_flushed,
     memory_of_a_dropped_grant_is_never_written_after_its_reuse,
-    local_errors_post_nothing,
-    stalled_receiver_reports_not_ready,
+    locally_rejected_operations_keep_the_connection_open,
+    send_to_stalled_receiver_fails_with_receiver_not_ready,
     close_flushes_and_notifies_peer,
-    dropping_the_last_clone_closes,
-    other_cluster_is_rejected,
+    dropping_the_last_clone_closes_the_connection,
+    peer_with_wrong_cluster_key_is_rejected,
     connections_can_be_rejected_or_time_out,
-    idle_unauthenticated_peers_block_nobody,
-    connections_leak_nothing,
+    idle_unauthenticated_peers_do_not_delay_new_connections,
+    connections_do_not_leak_pool_memory,
 );
 
 const GRANTED_RANGE: std::ops::Range<usize> = 4096..8192;
@@ -45,7 +45,7 @@ impl ConnectedPair {
     }
 
     /// Asserts that both ends are permanently in the error state after a remote access error.
-    async fn assert_failed(&self, fabric: &Fabric) {
+    async fn assert_failed_with_remote_access_error(&self, fabric: &Fabric) {
         self.client.closed().await;
         self.server.closed().await;
         assert!(!self.client.is_connected() && !self.server.is_connected());
@@ -76,8 +76,8 @@ impl ConnectedPair {
 
 async fn wrong_key_range_or_access_is_rejected(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
-    type Mutation = (&'static str, fn(Remote) -> Remote);
-    let mutations: [Mutation; 8] = [
+    type RemoteMutationCase = (&'static str, fn(Remote) -> Remote);
+    let mutations: [RemoteMutationCase; 8] = [
         ("another key", |remote| Remote {
             key: remote.key ^ 1,
             ..remote
@@ -136,7 +136,7 @@ async fn wrong_key_range_or_access_is_rejected(provider: Provider) {
             Err(OperationError::RemoteAccess),
             "WRITE with {label}"
         );
-        pair.assert_failed(&fabric).await;
+        pair.assert_failed_with_remote_access_error(&fabric).await;
         assert_eq!(
             pair.server.recv().await.err(),
             pair.server.error(),
@@ -173,7 +173,7 @@ async fn wrong_key_range_or_access_is_rejected(provider: Provider) {
             Some(OperationError::RemoteAccess),
             "READ with {label}"
         );
-        pair.assert_failed(&fabric).await;
+        pair.assert_failed_with_remote_access_error(&fabric).await;
     }
     for pool in [fabric.server.pool().clone(), fabric.client.pool().clone()] {
         eventually("all memory returns to the pool", || {
@@ -183,7 +183,7 @@ async fn wrong_key_range_or_access_is_rejected(provider: Provider) {
     }
 }
 
-async fn caller_memory_grants_are_equally_strict(provider: Provider) {
+async fn invalid_access_to_granted_heap_memory_is_rejected(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let pool = fabric.server.pool().clone();
     type Mutation = (&'static str, fn(Remote) -> Remote);
@@ -223,7 +223,7 @@ async fn caller_memory_grants_are_equally_strict(provider: Provider) {
             Err(OperationError::RemoteAccess),
             "WRITE with {label}"
         );
-        pair.assert_failed(&fabric).await;
+        pair.assert_failed_with_remote_access_error(&fabric).await;
         assert!(
             grant
                 .seal()
@@ -245,7 +245,7 @@ async fn caller_memory_grants_are_equally_strict(provider: Provider) {
         Some(OperationError::RemoteAccess),
         "READ of a write grant"
     );
-    pair.assert_failed(&fabric).await;
+    pair.assert_failed_with_remote_access_error(&fabric).await;
     let buffer = grant.seal().await.into_buffer();
     let pair = ConnectedPair::new(&mut fabric).await;
     let grant = pair.server.grant_write(buffer, 0..4096, LONG_TTL).unwrap();
@@ -260,15 +260,15 @@ async fn caller_memory_grants_are_equally_strict(provider: Provider) {
         Err(OperationError::RemoteAccess),
         "WRITE to a sealed grant"
     );
-    pair.assert_failed(&fabric).await;
+    pair.assert_failed_with_remote_access_error(&fabric).await;
     assert!(buffer.iter().all(|byte| *byte == 0xee));
 }
 
 async fn revoked_sealed_and_expired_grants_are_rejected(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
-    for end_reason in ["dropped", "sealed", "expired"] {
+    for invalidation_cause in ["dropped", "sealed", "expired"] {
         let pair = ConnectedPair::new(&mut fabric).await;
-        let ttl = if end_reason == "expired" {
+        let ttl = if invalidation_cause == "expired" {
             Duration::from_millis(1)
         } else {
             LONG_TTL
@@ -277,7 +277,7 @@ async fn revoked_sealed_and_expired_grants_are_rejected(provider: Provider) {
         let grant = pair.server.grant_write(buffer, GRANTED_RANGE, ttl).unwrap();
         let destination = grant.remote();
         let mut expired_grant = None;
-        match end_reason {
+        match invalidation_cause {
             "dropped" => drop(grant),
             "sealed" => drop(grant.seal().await),
             _ => {
@@ -292,9 +292,9 @@ async fn revoked_sealed_and_expired_grants_are_rejected(provider: Provider) {
         assert_eq!(
             result,
             Err(OperationError::RemoteAccess),
-            "WRITE to a grant that was {end_reason}"
+            "WRITE to a grant that was {invalidation_cause}"
         );
-        pair.assert_failed(&fabric).await;
+        pair.assert_failed_with_remote_access_error(&fabric).await;
         drop(expired_grant);
 
         let pair = ConnectedPair::new(&mut fabric).await;
@@ -302,7 +302,7 @@ async fn revoked_sealed_and_expired_grants_are_rejected(provider: Provider) {
         let grant = pair.server.grant_read(source, GRANTED_RANGE, ttl).unwrap();
         let remote = grant.remote();
         let mut expired_grant = None;
-        match end_reason {
+        match invalidation_cause {
             "dropped" => drop(grant),
             "sealed" => grant.revoke(),
             _ => {
@@ -315,21 +315,21 @@ async fn revoked_sealed_and_expired_grants_are_rejected(provider: Provider) {
         assert_eq!(
             result.err(),
             Some(OperationError::RemoteAccess),
-            "READ of a grant that was {end_reason}"
+            "READ of a grant that was {invalidation_cause}"
         );
-        pair.assert_failed(&fabric).await;
+        pair.assert_failed_with_remote_access_error(&fabric).await;
         drop(expired_grant);
     }
 }
 
 async fn key_is_invalid_on_another_connection(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
-    let (owner_pair, other_pair) = (
+    let (granting_pair, other_pair) = (
         ConnectedPair::new(&mut fabric).await,
         ConnectedPair::new(&mut fabric).await,
     );
     let buffer = fabric.server.pool().lease(4096).await.unwrap();
-    let grant = owner_pair
+    let grant = granting_pair
         .server
         .grant_write(buffer, 0..4096, LONG_TTL)
         .unwrap();
@@ -342,9 +342,11 @@ async fn key_is_invalid_on_another_connection(provider: Provider) {
         )
         .await;
     assert_eq!(result, Err(OperationError::RemoteAccess));
-    other_pair.assert_failed(&fabric).await;
+    other_pair
+        .assert_failed_with_remote_access_error(&fabric)
+        .await;
     // The connection that owns the grant is unaffected.
-    owner_pair
+    granting_pair
         .client
         .write(
             frozen_buffer(&fabric.client, &[7; 4096]),
@@ -383,7 +385,7 @@ async fn random_keys_are_rejected(provider: Provider) {
     assert_eq!(accepted_count, 0);
 }
 
-async fn outstanding_operations_are_flushed_in_order(provider: Provider) {
+async fn operations_posted_after_a_failed_one_are_flushed(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let pair = ConnectedPair::new(&mut fabric).await;
     let buffer = fabric.server.pool().lease(4096).await.unwrap();
@@ -406,7 +408,7 @@ async fn outstanding_operations_are_flushed_in_order(provider: Provider) {
         };
         assert_eq!(completion.await, expected, "operation {i}");
     }
-    pair.assert_failed(&fabric).await;
+    pair.assert_failed_with_remote_access_error(&fabric).await;
     // `post_write_then_send` has one completion for both operations. If the WRITE fails, that
     // completion reports the WRITE's error.
     let pair = ConnectedPair::new(&mut fabric).await;
@@ -415,13 +417,16 @@ async fn outstanding_operations_are_flushed_in_order(provider: Provider) {
         ..grant.remote()
     };
     let message = Bytes::from_static(b"never");
-    let chain_completion = pair
+    let write_then_send_completion = pair
         .client
         .post_write_then_send(source.clone(), invalid_remote, message)
         .await
         .unwrap();
-    assert_eq!(chain_completion.await, Err(OperationError::RemoteAccess));
-    pair.assert_failed(&fabric).await;
+    assert_eq!(
+        write_then_send_completion.await,
+        Err(OperationError::RemoteAccess)
+    );
+    pair.assert_failed_with_remote_access_error(&fabric).await;
     drop(pair);
     let mut source = source;
     for _ in 0..1000 {
@@ -474,7 +479,7 @@ async fn memory_of_a_dropped_grant_is_never_written_after_its_reuse(provider: Pr
     }
 }
 
-async fn local_errors_post_nothing(provider: Provider) {
+async fn locally_rejected_operations_keep_the_connection_open(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
     let oversized_message = Bytes::from(vec![0; tenfour_rdma::MESSAGE_BYTES_MAX + 1]);
@@ -494,10 +499,10 @@ async fn local_errors_post_nothing(provider: Provider) {
         client.write(oversized_source, grant.remote(), None).await,
         Err(OperationError::LocalProtection)
     );
-    let foreign_source = frozen_buffer(&fabric.server, &[0; 10]);
+    let source_from_server_pool = frozen_buffer(&fabric.server, &[0; 10]);
     assert_eq!(
         client
-            .write(foreign_source.clone(), grant.remote(), None)
+            .write(source_from_server_pool.clone(), grant.remote(), None)
             .await,
         Err(OperationError::LocalProtection)
     );
@@ -506,9 +511,9 @@ async fn local_errors_post_nothing(provider: Provider) {
         client.read(short_buffer, grant.remote()).await.err(),
         Some(OperationError::LocalProtection)
     );
-    let foreign_buffer = fabric.client.pool().try_lease(10).unwrap();
+    let buffer_from_client_pool = fabric.client.pool().try_lease(10).unwrap();
     let rejection = server
-        .grant_write(foreign_buffer, 0..10, LONG_TTL)
+        .grant_write(buffer_from_client_pool, 0..10, LONG_TTL)
         .err()
         .unwrap();
     assert_eq!(rejection.error, GrantError::OtherDomain);
@@ -519,18 +524,20 @@ async fn local_errors_post_nothing(provider: Provider) {
         "the rejected buffer should be usable again"
     );
     assert_eq!(
-        client.grant_read(foreign_source, 0..10, LONG_TTL).err(),
+        client
+            .grant_read(source_from_server_pool, 0..10, LONG_TTL)
+            .err(),
         Some(GrantError::OtherDomain)
     );
     client.send(Bytes::from_static(b"alive")).await.unwrap();
     assert!(client.is_connected() && server.is_connected());
 }
 
-async fn stalled_receiver_reports_not_ready(provider: Provider) {
+async fn send_to_stalled_receiver_fails_with_receiver_not_ready(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let source = frozen_buffer(&fabric.client, &[5; 100]);
     let mut sent_count = 0u32;
-    for precedes_message_with_write in [true, false] {
+    for uses_write_then_send in [true, false] {
         let (client, server) = fabric.connect().await;
         let grant = server
             .grant_write(
@@ -539,7 +546,7 @@ async fn stalled_receiver_reports_not_ready(provider: Provider) {
                 LONG_TTL,
             )
             .unwrap();
-        let send = async |message: Bytes| match precedes_message_with_write {
+        let send = async |message: Bytes| match uses_write_then_send {
             true => {
                 client
                     .post_write_then_send(source.clone(), grant.remote(), message)
@@ -621,7 +628,7 @@ async fn close_flushes_and_notifies_peer(provider: Provider) {
     server.close().await;
 }
 
-async fn dropping_the_last_clone_closes(provider: Provider) {
+async fn dropping_the_last_clone_closes_the_connection(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
     let client_clone = client.clone();
@@ -635,7 +642,7 @@ async fn dropping_the_last_clone_closes(provider: Provider) {
     assert_eq!(server.error(), Some(ConnectionError::PeerClosed));
 }
 
-async fn other_cluster_is_rejected(provider: Provider) {
+async fn peer_with_wrong_cluster_key_is_rejected(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let other_cluster_domain = open(provider, &ClusterKey::generate(), "stranger", tunables());
     let server_endpoint = fabric.listener.local_endpoint();
@@ -749,7 +756,7 @@ async fn connections_can_be_rejected_or_time_out(provider: Provider) {
     assert!(matches!(result, Err(ConnectError::Io(_))), "{result:?}");
 }
 
-async fn idle_unauthenticated_peers_block_nobody(provider: Provider) {
+async fn idle_unauthenticated_peers_do_not_delay_new_connections(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let server_endpoint = fabric.listener.local_endpoint();
     let mut idle_peers: Vec<Box<dyn std::any::Any>> = Vec::new();
@@ -789,9 +796,9 @@ async fn idle_unauthenticated_peers_block_nobody(provider: Provider) {
 }
 
 /// Checks pool memory only. `processes.rs` checks for leaked file descriptors and mappings.
-async fn connections_leak_nothing(provider: Provider) {
+async fn connections_do_not_leak_pool_memory(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
-    let data = pattern(5, 10_000);
+    let data = pseudorandom_bytes(5, 10_000);
     for i in 0..repetitions(200) {
         let (client, server) = fabric.connect().await;
         let buffer = fabric.server.pool().lease(10_000).await.unwrap();

@@ -3,7 +3,7 @@
 
 mod verbs {
     use crate::common::{
-        Fabric, LONG_TTL, frozen_buffer, open, pattern, tunables, with_step_timeout,
+        Fabric, LONG_TTL, frozen_buffer, open, pseudorandom_bytes, tunables, with_step_timeout,
     };
     use std::process::Command;
     use std::time::Duration;
@@ -11,7 +11,7 @@ mod verbs {
 
     /// Counts the process's RDMA event file descriptors: one per completion channel, plus one for
     /// the open device's asynchronous events.
-    fn count_completion_channels() -> usize {
+    fn count_rdma_event_fds() -> usize {
         let fd_entries = std::fs::read_dir("/proc/self/fd").unwrap().flatten();
         let fd_targets = fd_entries.filter_map(|fd_entry| std::fs::read_link(fd_entry.path()).ok());
         fd_targets
@@ -23,26 +23,26 @@ mod verbs {
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn completion_channels_are_created_on_demand() {
         with_step_timeout(async {
-            let first_domain = open(
+            let domain_keeping_device_open = open(
                 Provider::Verbs,
                 &ClusterKey::generate(),
                 "first",
                 tunables(),
             );
-            let initial_channel_count = count_completion_channels();
+            let initial_fd_count = count_rdma_event_fds();
             let mut fabric = Fabric::new(Provider::Verbs).await;
             assert_eq!(
-                count_completion_channels(),
-                initial_channel_count,
+                count_rdma_event_fds(),
+                initial_fd_count,
                 "no channel should exist without a connection"
             );
-            let ends = fabric.connect().await;
+            let connection_ends = fabric.connect().await;
             assert_eq!(
-                count_completion_channels(),
-                initial_channel_count + 2,
+                count_rdma_event_fds(),
+                initial_fd_count + 2,
                 "each end should have one channel"
             );
-            drop((first_domain, ends));
+            drop((domain_keeping_device_open, connection_ends));
         })
         .await;
     }
@@ -75,7 +75,7 @@ mod verbs {
         let addresses =
             addresses.map(|address| ListenEndpoint::from(address.parse::<Endpoint>().unwrap()));
         let mut listeners = server.listen_all(&addresses).await.unwrap();
-        let source = frozen_buffer(&client, &pattern(1, 100_000));
+        let source = frozen_buffer(&client, &pseudorandom_bytes(1, 100_000));
         for listener in &mut listeners {
             let endpoint = listener.local_endpoint();
             let accept_future = async {
@@ -111,21 +111,21 @@ mod verbs {
             .iter()
             .map(|listener| listener.local_endpoint().to_string())
             .collect();
-        let first_candidate =
+        let preferred_endpoint_for =
             |rotation| client.candidate_endpoints(&endpoints, rotation)[0].to_string();
         assert_eq!(
-            [first_candidate(0), first_candidate(1)],
+            [preferred_endpoint_for(0), preferred_endpoint_for(1)],
             [endpoints[0].clone(), endpoints[1].clone()]
         );
         run_shell("ip link set rxe-net98 down");
         // Port states are polled once a second.
         with_step_timeout(async {
-            while first_candidate(1) != endpoints[0] {
+            while preferred_endpoint_for(1) != endpoints[0] {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         })
         .await;
-        assert_eq!(first_candidate(0), endpoints[0]);
+        assert_eq!(preferred_endpoint_for(0), endpoints[0]);
         // Delete the interface in the background, because the deletion blocks until this process
         // exits.
         run_shell("ip link del rxe-net98 &");
@@ -133,7 +133,7 @@ mod verbs {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
-    async fn a_listener_outlives_its_device() {
+    async fn listener_recovers_after_its_device_is_removed_and_added_again() {
         const ADD_DEVICE_COMMAND: &str = "rdma link add rxe99 type rxe netdev rxe-net99";
         run_shell(
             "ip link add rxe-net99 type dummy; ip link set rxe-net99 mtu 4500; ip addr add \

@@ -1,7 +1,9 @@
 //! Tests of fabric encryption: what a man in the middle can read on TCP, and how a connection
 //! reacts to tampering.
 
-use crate::common::{self, LONG_TTL, POOL_BYTES, frozen_buffer, pattern, with_step_timeout};
+use crate::common::{
+    self, LONG_TTL, POOL_BYTES, frozen_buffer, pseudorandom_bytes, with_step_timeout,
+};
 use crate::recorder::RecordingProxy;
 use bytes::Bytes;
 use std::net::SocketAddr;
@@ -20,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const PREAMBLE_BYTES: usize = 48 + 32 + 128;
 /// Offset of the initiator's `EncryptionOffer` byte, which is part of the `Setup` message, within
 /// the first `PREAMBLE_BYTES` bytes.
-const OFFER_OFFSET: usize = 48 + 32 + 59;
+const ENCRYPTION_OFFER_OFFSET: usize = 48 + 32 + 59;
 
 fn open_tcp_domain(key: &ClusterKey, encryption: WireEncryption) -> Domain {
     let mut config = DomainConfig::new(Provider::Tcp, "encryption", key.clone(), POOL_BYTES);
@@ -133,7 +135,7 @@ async fn exercise_all_operations(
 
 #[tokio::test]
 async fn encrypted_traffic_leaks_no_plaintext() {
-    let payload = pattern(77, 300_000);
+    let payload = pseudorandom_bytes(77, 300_000);
     // A connection is encrypted if one end prefers or requires encryption and the other supports
     // it. To its peer, an end set to `Never` looks like an old release that cannot encrypt.
     for (client_encryption, server_encryption, is_encrypted) in [
@@ -215,7 +217,7 @@ async fn start_tampering_proxy(upstream: SocketAddr, attack: Attack) -> SocketAd
                 .unwrap();
             if attack == Attack::Downgrade && range.start > 0 {
                 assert_eq!(
-                    std::mem::take(&mut preamble[OFFER_OFFSET]),
+                    std::mem::take(&mut preamble[ENCRYPTION_OFFER_OFFSET]),
                     3,
                     "the client should require encryption"
                 );
@@ -255,8 +257,8 @@ async fn start_tampering_proxy(upstream: SocketAddr, attack: Attack) -> SocketAd
 }
 
 #[tokio::test]
-async fn tampered_record_closes_connection_without_writing() {
-    let payload = pattern(78, 100_000);
+async fn tampered_record_closes_connection_and_never_reaches_granted_memory() {
+    let payload = pseudorandom_bytes(78, 100_000);
     for attack in [
         Attack::None,
         Attack::Modify,
@@ -308,15 +310,15 @@ async fn tampered_record_closes_connection_without_writing() {
 }
 
 #[tokio::test]
-async fn downgrade_without_the_key_fails() {
+async fn downgrade_to_plaintext_by_a_proxy_fails_the_handshake() {
     let mut domains = DomainPair::new(Always, Auto).await;
     let proxy_address = start_tampering_proxy(domains.address(), Attack::Downgrade).await;
     let proxy_endpoint = Endpoint::Tcp(proxy_address);
-    let connect_task = domains
+    let connect_future = domains
         .client
         .connect(&proxy_endpoint, ConnectOptions::default());
     let error = tokio::select! {
-        result = with_step_timeout(connect_task) => result.unwrap_err(),
+        result = with_step_timeout(connect_future) => result.unwrap_err(),
         incoming = domains.listener.accept() => panic!("{incoming:?} was accepted despite the downgrade"),
     };
     assert!(!matches!(error, ConnectError::Rejected), "{error}");
@@ -348,14 +350,14 @@ async fn sealing_a_grant_decrypts_its_payload(provider: Provider) {
             && client_end.channel_binding() == server_end.channel_binding()
     );
 
-    let payload = pattern(79, 3 << 20);
+    let payload = pseudorandom_bytes(79, 3 << 20);
     let mut buffer = server.pool().lease(payload.len() + 100).await.unwrap();
     buffer.fill(7);
     let grant = server_end
         .grant_write(buffer, 100..payload.len() + 100, LONG_TTL)
         .unwrap();
     let (first_part, second_part) = payload.split_at(1 << 20);
-    let subrange = |offset: usize, bytes: &[u8]| {
+    let remote_range_for = |offset: usize, bytes: &[u8]| {
         grant
             .remote()
             .subrange(offset as u32, bytes.len() as u32)
@@ -364,7 +366,7 @@ async fn sealing_a_grant_decrypts_its_payload(provider: Provider) {
     client_end
         .write(
             frozen_buffer(&client, first_part),
-            subrange(0, first_part),
+            remote_range_for(0, first_part),
             None,
         )
         .await
@@ -372,7 +374,7 @@ async fn sealing_a_grant_decrypts_its_payload(provider: Provider) {
     let post_result = client_end
         .post_write_then_send(
             frozen_buffer(&client, second_part),
-            subrange(first_part.len(), second_part),
+            remote_range_for(first_part.len(), second_part),
             "all".into(),
         )
         .await;
@@ -398,7 +400,7 @@ async fn sealing_a_grant_decrypts_its_payload(provider: Provider) {
         Ok(Received::Immediate { value: 5, bytes: 4 })
     );
     assert_eq!(client_grant.seal().await[..4], *b"slot");
-    let longest_message = Bytes::from(pattern(80, tenfour_rdma::MESSAGE_BYTES_MAX));
+    let longest_message = Bytes::from(pseudorandom_bytes(80, tenfour_rdma::MESSAGE_BYTES_MAX));
     client_end.send(longest_message.clone()).await.unwrap();
     assert_eq!(
         server_end.recv().await,

@@ -3,7 +3,7 @@
 // Without the verbs feature, the values dropped here hold no resources.
 #![allow(clippy::drop_non_drop)]
 
-use crate::common::{eventually, pattern, slowdown_factor, with_step_timeout};
+use crate::common::{eventually, pseudorandom_bytes, slowdown_factor, with_step_timeout};
 use std::future::poll_fn;
 use std::task::Poll;
 use std::time::Duration;
@@ -30,7 +30,7 @@ fn open(name: &str) -> ForeignDomain {
 }
 
 #[test]
-fn missing_device_is_reported() {
+fn opening_a_domain_without_an_rdma_device_fails() {
     let Err(reason) = Provider::Verbs.check_available() else {
         return;
     };
@@ -52,17 +52,17 @@ async fn connect(
     (local_domain, local_access): (&ForeignDomain, PeerAccess),
     (peer_domain, peer_access): (&ForeignDomain, PeerAccess),
 ) -> (ForeignPair, ForeignPair) {
-    let local_pair = local_domain.create_queue_pair(local_access, None).unwrap();
-    let peer_pair = peer_domain
-        .create_queue_pair(peer_access, Some(&local_pair.local_address().gid))
+    let local_queue_pair = local_domain.create_queue_pair(local_access, None).unwrap();
+    let peer_queue_pair = peer_domain
+        .create_queue_pair(peer_access, Some(&local_queue_pair.local_address().gid))
         .unwrap();
     let (local_result, peer_result) = tokio::join!(
-        local_pair.connect(peer_pair.local_address()),
-        peer_pair.connect(local_pair.local_address())
+        local_queue_pair.connect(peer_queue_pair.local_address()),
+        peer_queue_pair.connect(local_queue_pair.local_address())
     );
     local_result.unwrap();
     peer_result.unwrap();
-    (local_pair, peer_pair)
+    (local_queue_pair, peer_queue_pair)
 }
 
 fn frozen_buffer(domain: &ForeignDomain, bytes: &[u8]) -> Frozen {
@@ -72,33 +72,34 @@ fn frozen_buffer(domain: &ForeignDomain, bytes: &[u8]) -> Frozen {
 }
 
 async fn read(
-    pair: &ForeignPair,
+    queue_pair: &ForeignPair,
     domain: &ForeignDomain,
-    bytes: usize,
+    read_len: usize,
     remote: RemoteAddress,
 ) -> Result<Vec<u8>, OperationError> {
-    let read_buffer = domain.pool().try_lease(bytes).unwrap();
-    let buffer = pair
-        .post_read(read_buffer, bytes, remote)
+    let read_buffer = domain.pool().try_lease(read_len).unwrap();
+    let buffer = queue_pair
+        .post_read(read_buffer, read_len, remote)
         .await?
         .wait()
         .await?;
-    Ok(buffer[..bytes].to_vec())
+    Ok(buffer[..read_len].to_vec())
 }
 
 async fn write(
-    pair: &ForeignPair,
+    queue_pair: &ForeignPair,
     source: Frozen,
     remote: RemoteAddress,
     immediate: Option<u32>,
 ) -> Result<(), OperationError> {
-    pair.post_write(source, remote, immediate)
+    queue_pair
+        .post_write(source, remote, immediate)
         .await?
         .wait()
         .await
 }
 
-async fn wait_until_pools_are_free(domains: [&ForeignDomain; 2]) {
+async fn wait_until_all_buffers_are_released(domains: [&ForeignDomain; 2]) {
     eventually("all memory returns to the pools", || {
         domains
             .iter()
@@ -123,12 +124,12 @@ mod verbs {
                 tunables,
             })
         };
-        let pair = open_with_address("10.77.0.3")
+        let queue_pair = open_with_address("10.77.0.3")
             .unwrap()
             .create_queue_pair(PeerAccess::None, None)
             .unwrap();
         assert_eq!(
-            pair.local_address().gid[10..],
+            queue_pair.local_address().gid[10..],
             [0xff, 0xff, 10, 77, 0, 3],
             "the source GID should match the address"
         );
@@ -150,7 +151,7 @@ mod verbs {
             )
             .await;
             for size in [1, 4096, 300_000] {
-                let data = pattern(size as u64, size);
+                let data = pseudorandom_bytes(size as u64, size);
                 let exposed_memory = client_pair
                     .expose_for_read(frozen_buffer(&client, &data))
                     .unwrap();
@@ -177,16 +178,16 @@ mod verbs {
             }
             // Reverse the direction: the client writes into the server's memory, and signals
             // completion with immediate data.
-            let (write_only_pair, client_pair) = connect(
+            let (write_only_server_pair, client_pair) = connect(
                 (&server, PeerAccess::WriteOnly),
                 (&client, PeerAccess::ReadWrite),
             )
             .await;
-            let exposed_memory = write_only_pair
+            let exposed_memory = write_only_server_pair
                 .expose_for_write(server.pool().try_lease(5000).unwrap())
                 .unwrap();
-            write_only_pair.post_receive().unwrap();
-            let data = pattern(7, 5000);
+            write_only_server_pair.post_receive().unwrap();
+            let data = pseudorandom_bytes(7, 5000);
             write(
                 &client_pair,
                 frozen_buffer(&client, &data),
@@ -195,12 +196,12 @@ mod verbs {
             )
             .await
             .unwrap();
-            let immediate = write_only_pair.next_arrival().await.unwrap();
+            let immediate = write_only_server_pair.next_arrival().await.unwrap();
             assert_eq!((immediate.value, immediate.bytes), (0xdead_beef, 5000));
             let remote_address = exposed_memory.remote_address();
             assert!(exposed_memory.revoke().unwrap()[..] == data);
             // The memory is no longer accessible, although the connection is still up.
-            assert!(!write_only_pair.is_broken());
+            assert!(!write_only_server_pair.is_broken());
             let late_write_result = write(
                 &client_pair,
                 frozen_buffer(&client, &data),
@@ -209,8 +210,8 @@ mod verbs {
             )
             .await;
             assert_eq!(late_write_result, Err(OperationError::RemoteAccess));
-            drop((server_pair, write_only_pair, client_pair));
-            wait_until_pools_are_free([&server, &client]).await;
+            drop((server_pair, write_only_server_pair, client_pair));
+            wait_until_all_buffers_are_released([&server, &client]).await;
         })
         .await;
     }
@@ -220,22 +221,22 @@ mod verbs {
     async fn unexposed_memory_is_inaccessible() {
         with_step_timeout(async {
             let (server, client) = (open("server"), open("client"));
-            let data = pattern(3, 4096);
+            let data = pseudorandom_bytes(3, 4096);
             for case in 0..50 {
-                let (write_only_pair, client_pair) = connect(
+                let (write_only_server_pair, client_pair) = connect(
                     (&server, PeerAccess::WriteOnly),
                     (&client, PeerAccess::ReadWrite),
                 )
                 .await;
-                let (other_pair, _other_client_pair) = connect(
+                let (other_server_pair, _other_client_pair) = connect(
                     (&server, PeerAccess::WriteOnly),
                     (&client, PeerAccess::ReadWrite),
                 )
                 .await;
-                let exposed_memory = write_only_pair
+                let exposed_memory = write_only_server_pair
                     .expose_for_write(server.pool().try_lease(4096).unwrap())
                     .unwrap();
-                let other_exposed_memory = other_pair
+                let other_exposed_memory = other_server_pair
                     .expose_for_write(server.pool().try_lease(4096).unwrap())
                     .unwrap();
                 let RemoteAddress { address, key } = exposed_memory.remote_address();
@@ -275,12 +276,12 @@ mod verbs {
                 assert!(other_exposed_memory.revoke().is_some());
             }
             // Write access does not imply read access, and `PeerAccess::None` allows neither.
-            let (write_only_pair, client_pair) = connect(
+            let (write_only_server_pair, client_pair) = connect(
                 (&server, PeerAccess::WriteOnly),
                 (&client, PeerAccess::ReadWrite),
             )
             .await;
-            let exposed_memory = write_only_pair
+            let exposed_memory = write_only_server_pair
                 .expose_for_write(server.pool().try_lease(4096).unwrap())
                 .unwrap();
             let result = read(&client_pair, &client, 4096, exposed_memory.remote_address()).await;
@@ -311,14 +312,14 @@ mod verbs {
                 .is_err()
             );
             drop(exposed_memory);
-            wait_until_pools_are_free([&server, &client]).await;
+            wait_until_all_buffers_are_released([&server, &client]).await;
         })
         .await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
-    async fn memory_is_held_until_completion_or_failure() {
+    async fn buffers_are_held_until_their_operation_completes_or_fails() {
         with_step_timeout(async {
             let (server, client) = (open("server"), open("client"));
             let (server_pair, client_pair) = connect(
@@ -327,7 +328,7 @@ mod verbs {
             )
             .await;
             let exposed_memory = client_pair
-                .expose_for_read(frozen_buffer(&client, &pattern(1, 1 << 20)))
+                .expose_for_read(frozen_buffer(&client, &pseudorandom_bytes(1, 1 << 20)))
                 .unwrap();
             // Drop the completion without waiting for it.
             let read_buffer = server.pool().try_lease(1 << 20).unwrap();
@@ -372,9 +373,9 @@ mod verbs {
                 server_pair.connect(client_pair.local_address()).await,
                 Err(ForeignError::State)
             ));
-            let foreign_buffer = client.pool().try_lease(10).unwrap();
+            let buffer_from_client_pool = client.pool().try_lease(10).unwrap();
             assert!(matches!(
-                server_pair.expose_for_write(foreign_buffer),
+                server_pair.expose_for_write(buffer_from_client_pool),
                 Err(ForeignError::OtherDomain)
             ));
             let adopted_buffer = server.pool().adopt_bytes(Box::from([0_u8; 10]));
@@ -394,7 +395,7 @@ mod verbs {
                 Err(OperationError::Flushed)
             );
             drop((server_pair, client_pair, unconnected_pair));
-            wait_until_pools_are_free([&server, &client]).await;
+            wait_until_all_buffers_are_released([&server, &client]).await;
         })
         .await;
     }
@@ -403,7 +404,7 @@ mod verbs {
     /// the caller can cancel one while it is still being posted.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
-    async fn cancelling_a_write_while_it_is_posted_closes_the_queue_pair() {
+    async fn cancelling_a_write_during_posting_closes_the_queue_pair() {
         with_step_timeout(async {
             let (server, client) = (open("server"), open("client"));
             let (server_pair, client_pair) = connect(
@@ -414,7 +415,7 @@ mod verbs {
             let exposed_memory = client_pair
                 .expose_for_write(client.pool().try_lease(1 << 20).unwrap())
                 .unwrap();
-            let source = frozen_buffer(&server, &pattern(1, 1 << 20));
+            let source = frozen_buffer(&server, &pseudorandom_bytes(1, 1 << 20));
             let mut post_future =
                 Box::pin(server_pair.post_write(source, exposed_memory.remote_address(), None));
             let is_post_in_progress =
@@ -424,7 +425,7 @@ mod verbs {
             drop(post_future);
             assert!(server_pair.is_broken());
             drop((exposed_memory, server_pair, client_pair));
-            wait_until_pools_are_free([&server, &client]).await;
+            wait_until_all_buffers_are_released([&server, &client]).await;
         })
         .await;
     }

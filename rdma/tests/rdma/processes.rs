@@ -4,8 +4,8 @@
 //! The peer is a second instance of this test binary, started with `TENFOUR_FABRIC_PEER` set.
 
 use crate::common::{
-    self, LONG_TTL, endpoint, eventually, frozen_buffer, open, pattern, repetitions, scaled,
-    with_step_timeout,
+    self, LONG_TTL, endpoint, eventually, frozen_buffer, open, pseudorandom_bytes, repetitions,
+    scaled, with_step_timeout,
 };
 use bytes::Bytes;
 use std::process::{Child, Command, Stdio};
@@ -142,7 +142,11 @@ async fn run_granting_peer(domain: &Domain, connection: &Connection) {
         .grant_write(buffer, 0..1 << 20, LONG_TTL)
         .unwrap();
     let read_grant = connection
-        .grant_read(frozen_buffer(domain, &pattern(8, 4096)), 0..4096, LONG_TTL)
+        .grant_read(
+            frozen_buffer(domain, &pseudorandom_bytes(8, 4096)),
+            0..4096,
+            LONG_TTL,
+        )
         .unwrap();
     connection
         .send(encode_remote(write_grant.remote()))
@@ -179,7 +183,7 @@ async fn killed_peer_is_detected_during_transfers(provider: Provider) {
     let (mut parent, connection) = ParentProcess::new(provider, "grants", common::tunables()).await;
     let write_remote = decode_remote(&recv_message(&connection).await);
     let read_remote = decode_remote(&recv_message(&connection).await);
-    let source = frozen_buffer(&parent.domain, &pattern(1, 1 << 20));
+    let source = frozen_buffer(&parent.domain, &pseudorandom_bytes(1, 1 << 20));
     connection
         .write(source.clone(), write_remote, None)
         .await
@@ -187,7 +191,7 @@ async fn killed_peer_is_detected_during_transfers(provider: Provider) {
     let read_buffer = parent.domain.pool().lease(4096).await.unwrap();
     assert_eq!(
         &connection.read(read_buffer, read_remote).await.unwrap()[..],
-        pattern(8, 4096)
+        pseudorandom_bytes(8, 4096)
     );
 
     // Kill the peer in the middle of a burst of writes.
@@ -220,13 +224,13 @@ async fn killed_peer_is_detected_during_transfers(provider: Provider) {
     let last_result = with_step_timeout(write_burst).await.unwrap();
     // The kernel may release the killed process's memory before destroying its queue pair. In
     // between, the queue pair rejects incoming writes.
-    let allowed_rejection = (provider == Provider::Verbs).then_some(OperationError::RemoteAccess);
+    let verbs_only_error = (provider == Provider::Verbs).then_some(OperationError::RemoteAccess);
     let error = last_result.unwrap_err();
     assert!(
         matches!(
             error,
             OperationError::Flushed | OperationError::RetryExceeded
-        ) || Some(error) == allowed_rejection,
+        ) || Some(error) == verbs_only_error,
         "{error:?}"
     );
     with_step_timeout(connection.closed()).await;
@@ -238,7 +242,7 @@ async fn killed_peer_is_detected_during_transfers(provider: Provider) {
     let reason = connection.error().unwrap();
     assert!(
         reason == ConnectionError::PeerGone
-            || Some(reason) == allowed_rejection.map(ConnectionError::Operation),
+            || Some(reason) == verbs_only_error.map(ConnectionError::Operation),
         "{reason:?}"
     );
     assert_eq!(connection.recv().await, Err(reason));
@@ -289,14 +293,14 @@ fn tunables_with_short_timeout() -> Tunables {
 
 async fn a_paused_peer_times_out(provider: Provider) {
     if provider == Provider::Verbs {
-        return a_paused_peer_is_served_by_its_device().await;
+        return verbs_write_to_a_paused_peer_succeeds_but_sends_fail().await;
     }
     let (parent, connection) =
         ParentProcess::new(provider, "grants", tunables_with_short_timeout()).await;
     let write_remote = decode_remote(&recv_message(&connection).await);
     parent.signal_peer(rustix::process::Signal::STOP);
     tokio::time::sleep(Duration::from_millis(20)).await;
-    let source: Frozen = frozen_buffer(&parent.domain, &pattern(1, 1 << 20));
+    let source: Frozen = frozen_buffer(&parent.domain, &pseudorandom_bytes(1, 1 << 20));
     let first_write = connection
         .post_write(source.clone(), write_remote, None)
         .await
@@ -331,12 +335,12 @@ async fn a_paused_peer_times_out(provider: Provider) {
 /// An RDMA device executes READs and WRITEs even while the target process is paused. Only
 /// operations that need that process to run, such as SENDs, stall.
 #[cfg_attr(not(feature = "verbs"), allow(dead_code))]
-async fn a_paused_peer_is_served_by_its_device() {
+async fn verbs_write_to_a_paused_peer_succeeds_but_sends_fail() {
     let (parent, connection) =
         ParentProcess::new(Provider::Verbs, "grants", common::tunables()).await;
     let write_remote = decode_remote(&recv_message(&connection).await);
     parent.signal_peer(rustix::process::Signal::STOP);
-    let source = frozen_buffer(&parent.domain, &pattern(1, 1 << 20));
+    let source = frozen_buffer(&parent.domain, &pseudorandom_bytes(1, 1 << 20));
     connection.write(source, write_remote, None).await.unwrap();
     let error = loop {
         if let Err(error) =
@@ -351,7 +355,7 @@ async fn a_paused_peer_is_served_by_its_device() {
 }
 
 /// Closing a connection releases its file descriptors and memory mappings.
-async fn dead_peers_leak_nothing(provider: Provider) {
+async fn closed_connections_leak_no_fds_or_mappings(provider: Provider) {
     let count_open_files = || std::fs::read_dir("/proc/self/fd").unwrap().count();
     let count_mappings = || {
         std::fs::read_to_string("/proc/self/maps")
@@ -382,5 +386,5 @@ on_every_provider!(
     killed_peer_is_detected_during_transfers,
     memory_granted_to_killed_peer_is_reclaimed,
     a_paused_peer_times_out,
-    dead_peers_leak_nothing,
+    closed_connections_leak_no_fds_or_mappings,
 );

@@ -1,7 +1,8 @@
 //! Tests of a domain with several providers, whose connections share one pool.
 
 use crate::common::{
-    self, LONG_TTL, POOL_BYTES, endpoint, frozen_buffer, pattern, tunables, with_step_timeout,
+    self, LONG_TTL, POOL_BYTES, endpoint, frozen_buffer, pseudorandom_bytes, tunables,
+    with_step_timeout,
 };
 use tenfour_rdma::{
     AdvertisedEndpoint, ClusterKey, ConnectError, ConnectOptions, Connection, Domain, DomainConfig,
@@ -37,7 +38,7 @@ async fn connect(client: &Domain, server: &Domain, provider: Provider) -> (Conne
 
 #[tokio::test]
 async fn one_pool_serves_connections_of_every_provider() {
-    assert_one_pool_serves(&SHM_AND_TCP).await;
+    assert_providers_share_one_pool(&SHM_AND_TCP).await;
 }
 
 #[cfg(feature = "verbs")]
@@ -47,18 +48,18 @@ mod verbs {
     #[tokio::test]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn one_pool_serves_verbs_connections_too() {
-        assert_one_pool_serves(&[Provider::Shm, Provider::Tcp, Provider::Verbs]).await;
+        assert_providers_share_one_pool(&[Provider::Shm, Provider::Tcp, Provider::Verbs]).await;
     }
 }
 
 /// Writes the same source buffer over a connection of each provider. All destination buffers come
 /// from the server's single pool.
-async fn assert_one_pool_serves(providers: &[Provider]) {
+async fn assert_providers_share_one_pool(providers: &[Provider]) {
     with_step_timeout(async {
         let key = ClusterKey::generate();
         let (client, server) = (open_domain(providers, &key), open_domain(providers, &key));
         let initial_free_bytes = (client.pool().free_bytes(), server.pool().free_bytes());
-        let data = pattern(7, 100_000);
+        let data = pseudorandom_bytes(7, 100_000);
         let source = frozen_buffer(&client, &data);
         let mut connections = Vec::new();
         for provider in providers.iter().copied() {
@@ -216,7 +217,7 @@ async fn peers_rotate_over_endpoints_of_one_provider() {
 /// This test changes the time scale of the whole process, so it must not share a process with tests
 /// that wait for a timeout. nextest runs each test in its own process.
 #[tokio::test]
-async fn idle_unauthenticated_peers_cannot_lock_out_others() {
+async fn many_idle_unauthenticated_peers_do_not_block_a_valid_client() {
     common::slowdown_factor();
     // Lengthen all timeouts, so that the idle peers are not disconnected during the test.
     TimeScale::try_from(1000.0).unwrap().set_for_process();

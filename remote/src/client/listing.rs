@@ -7,7 +7,7 @@ use tenfour_ops::dates::parse_iso_date;
 use tenfour_ops::listing::IMPORT_HEADER;
 use tenfour_outbound::percent::percent_decode;
 use tenfour_types::ETag;
-use tenfour_types::xml::{element_text, elements, elements_of, has_root};
+use tenfour_types::xml::{element_text, elements, elements_with_any_name, has_complete_root};
 
 /// A request for one page of a listing.
 #[derive(Clone, Debug, Default)]
@@ -53,13 +53,13 @@ pub struct ListedVersion {
 impl RemoteClient {
     /// Lists one page, with ListObjectVersions or ListObjectsV2.
     pub async fn list(&self, bucket: &str, query: &ListQuery) -> Result<Listing, RemoteError> {
-        let (operation, operation_value, start_parameter) = match query.with_versions {
+        let (operation_parameter, operation_value, start_parameter) = match query.with_versions {
             true => ("versions", "", "key-marker"),
             false => ("list-type", "2", "start-after"),
         };
         let mut request = self
             .request(Method::GET, bucket, "")
-            .query(operation, operation_value)
+            .query(operation_parameter, operation_value)
             .query("encoding-type", "url")
             .query("prefix", &query.prefix)
             .query("max-keys", &query.limit.to_string())
@@ -94,7 +94,7 @@ fn parse_listing(xml: &str, with_versions: bool) -> Option<Listing> {
     } else {
         "ListBucketResult"
     };
-    if !has_root(xml, root) {
+    if !has_complete_root(xml, root) {
         return None;
     }
     let is_encoded = element_text(xml, "EncodingType").as_deref() == Some("url");
@@ -127,7 +127,7 @@ fn parse_listing(xml: &str, with_versions: bool) -> Option<Listing> {
             modified_ms: parse_iso_date(&child_text("LastModified")?)?,
         })
     };
-    let entries = elements_of(xml, ["Contents", "Version", "DeleteMarker"]);
+    let entries = elements_with_any_name(xml, ["Contents", "Version", "DeleteMarker"]);
     let mut versions: Vec<ListedVersion> = entries.map(parse_version).collect::<Option<_>>()?;
     // Some stores list all delete markers after all versions.
     let newest_first_key =

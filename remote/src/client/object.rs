@@ -7,7 +7,7 @@ use tenfour_ops::attributes::{self, STORAGE_CLASS_HEADER};
 use tenfour_ops::conditions::parse_etag;
 use tenfour_ops::headers::{USER_METADATA_PREFIX, is_stored};
 use tenfour_ops::{checksum, encoded_words};
-use tenfour_types::xml::{element_text, elements, has_root};
+use tenfour_types::xml::{element_text, elements, has_complete_root};
 use tenfour_types::{Attributes, Checksum, ChecksumKind, ETag, Headers};
 
 /// An object's metadata, parsed from the headers of a GET or HEAD response.
@@ -55,7 +55,7 @@ impl ObjectHead {
         // cannot parse.
         attributes::parse_attributes(&headers)
             .map_err(|error| invalid_response(error.message()))?;
-        let (headers, attributes) = attributes::split(headers);
+        let (headers, attributes) = attributes::split_attributes(headers);
         let checksums = checksum::KINDS
             .into_iter()
             .filter_map(|kind| parse_checksum(kind, response.header(checksum::header(kind))?));
@@ -98,7 +98,7 @@ impl RemoteClient {
             .query("tagging", "")
             .optional_query("versionId", version_id);
         let xml = request.send().await?.text().await?;
-        if !has_root(&xml, "Tagging") {
+        if !has_complete_root(&xml, "Tagging") {
             return Err(invalid_response("the tag set is malformed"));
         }
         let parse_tag = |tag| {

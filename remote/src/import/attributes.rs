@@ -30,7 +30,7 @@ impl Import {
             version,
         };
         let head = source_object.head().await?;
-        if different_attribute(&head.attributes, &local_attributes).is_none() {
+        if first_differing_attribute(&head.attributes, &local_attributes).is_none() {
             return Ok(());
         }
         validated_headers(&head)?;
@@ -54,7 +54,10 @@ impl Import {
 
 /// Compares legal hold, retention and tags, in that order, and returns the name of the first that
 /// differs.
-pub(super) fn different_attribute(source: &Attributes, local: &Attributes) -> Option<&'static str> {
+pub(super) fn first_differing_attribute(
+    source: &Attributes,
+    local: &Attributes,
+) -> Option<&'static str> {
     // Some stores keep only whole seconds.
     let retention = |attributes: &Attributes| {
         attributes
@@ -95,7 +98,7 @@ mod tests {
             (attributes(["a", "b"], 2000, false), Some("retention")),
             (attributes(["a", "b"], 1000, true), Some("legal hold")),
         ] {
-            assert_eq!(different_attribute(&source, &local), expected);
+            assert_eq!(first_differing_attribute(&source, &local), expected);
         }
     }
 }

@@ -5,7 +5,7 @@ use super::{CleanupAccess, Import};
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_metadata_client::api::index::{
-    IMPORT_DOCUMENT, IMPORT_PROGRESS_GROUP, ImportProgress, IndexDone, TOMBSTONES_DOCUMENT,
+    IMPORT_DOCUMENT, IMPORT_PROGRESS_GROUP, ImportProgress, IndexSuccess, TOMBSTONES_DOCUMENT,
 };
 use tenfour_metadata_client::api::{
     ClusterCommand, Envelope, IndexCommand, IndexQuery, IndexRejection, IndexResponse, UploadView,
@@ -16,14 +16,14 @@ use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{BucketId, CommandId, ConfigVersion, Headers, LeaseId, ObjectKey};
 
 /// Maximum number of attempts to remove tombstones while the configuration keeps changing.
-const CONFLICTS_MAX: usize = 100;
+const CLEAR_ATTEMPTS_MAX: usize = 100;
 /// Age at which the multipart upload of a copy that a client's request triggered counts as
 /// abandoned.
 const ABANDONED_AFTER_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// Selects which of the import's multipart uploads to abort.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Uploads {
+pub(super) enum UploadSelection {
     All,
     /// The uploads left by earlier runs of the background job, and any older than
     /// `ABANDONED_AFTER_MS`. The others were triggered by client requests, and may still be in
@@ -31,7 +31,7 @@ pub(super) enum Uploads {
     Abandoned,
 }
 
-impl Uploads {
+impl UploadSelection {
     fn includes(self, headers: &Headers, age_ms: u64) -> bool {
         self == Self::All || headers.get(JOB_HEADER).is_some() || age_ms >= ABANDONED_AFTER_MS
     }
@@ -47,7 +47,7 @@ async fn load_progress(
         .response
     {
         IndexResponse::ImportProgress(progress) => Ok(progress.map(|progress| *progress)),
-        _ => Err(OpError::unexpected("ImportProgress")),
+        _ => Err(OpError::unexpected_response("ImportProgress")),
     }
 }
 
@@ -60,7 +60,7 @@ pub(super) async fn record_progress(
         updated_ms: now_ms(),
         ..progress
     });
-    let envelope = without_lease(
+    let envelope = envelope_without_lease(
         IndexCommand::RecordImport { bucket, progress },
         ConfigVersion(u64::MAX),
     );
@@ -68,7 +68,7 @@ pub(super) async fn record_progress(
     Ok(())
 }
 
-fn without_lease(command: IndexCommand, config: ConfigVersion) -> Envelope<IndexCommand> {
+fn envelope_without_lease(command: IndexCommand, config: ConfigVersion) -> Envelope<IndexCommand> {
     Envelope {
         id: CommandId {
             lease: LeaseId(0),
@@ -96,7 +96,7 @@ async fn set_document(
 }
 
 /// Removes the tombstones of a bucket that is detached from its source, and stops adding new ones.
-pub async fn forget_deletions(
+pub async fn disable_tombstones(
     backend: &dyn Backend,
     metadata: &Metadata,
     bucket: BucketId,
@@ -108,7 +108,7 @@ pub async fn forget_deletions(
 /// Removes a bucket's tombstones and import progress. Does nothing while the bucket has the setting
 /// `TOMBSTONES_DOCUMENT`.
 pub async fn clear_tombstones(metadata: &Metadata, bucket: BucketId) -> Result<(), OpError> {
-    'attempts: for _ in 0..CONFLICTS_MAX {
+    'attempts: for _ in 0..CLEAR_ATTEMPTS_MAX {
         let config = metadata.refresh_config().await?;
         if config
             .bucket_settings(bucket)
@@ -119,9 +119,10 @@ pub async fn clear_tombstones(metadata: &Metadata, bucket: BucketId) -> Result<(
         }
         for group in metadata.index_groups() {
             loop {
-                let envelope = without_lease(IndexCommand::ClearImport { bucket }, config.version);
+                let envelope =
+                    envelope_without_lease(IndexCommand::ClearImport { bucket }, config.version);
                 match metadata.commit(group, envelope).await? {
-                    Ok(IndexDone::Deleted { existed: true }) => {}
+                    Ok(IndexSuccess::Deleted { existed: true }) => {}
                     Ok(_) => break,
                     Err(IndexRejection::StaleConfig { .. }) => continue 'attempts,
                     Err(rejection) => return Err(rejection.into()),
@@ -147,10 +148,10 @@ impl Import {
 
     /// Ends the import, so that the bucket no longer uses the source, and aborts the import's
     /// uploads. Deletions still leave tombstones, so that a later import does not restore deleted
-    /// keys, until [`forget_deletions`] is called.
+    /// keys, until [`disable_tombstones`] is called.
     pub async fn detach(&self) -> Result<(), OpError> {
         set_document(&*self.backend, self.bucket.id, IMPORT_DOCUMENT, None).await?;
-        self.abort_uploads(Uploads::All).await
+        self.abort_uploads(UploadSelection::All).await
     }
 
     /// Returns the progress of the current pass.
@@ -169,7 +170,7 @@ impl Import {
 
     /// Aborts the multipart uploads of interrupted copies. Unlike clients' uploads, their headers
     /// carry an imported version id.
-    pub(super) async fn abort_uploads(&self, selection: Uploads) -> Result<(), OpError> {
+    pub(super) async fn abort_uploads(&self, selection: UploadSelection) -> Result<(), OpError> {
         for group in self.metadata.index_groups() {
             let mut after = None;
             loop {
@@ -182,7 +183,7 @@ impl Import {
                 let IndexResponse::Uploads(uploads) =
                     self.metadata.query(group, query).await?.response
                 else {
-                    return Err(OpError::unexpected("Uploads"));
+                    return Err(OpError::unexpected_response("Uploads"));
                 };
                 let Some(last_upload) = uploads.last() else {
                     break;
@@ -199,7 +200,7 @@ impl Import {
     async fn abort_if_imported(
         &self,
         view: &UploadView,
-        selection: Uploads,
+        selection: UploadSelection,
     ) -> Result<(), OpError> {
         let age_ms = now_ms().saturating_sub(view.created_ms);
         let key = ObjectKey::new(&view.key).map_err(|error| OpError::Invalid(error.to_string()))?;
@@ -231,12 +232,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn job_spares_recent_uploads_of_requests() {
+    fn recent_uploads_of_on_demand_copies_are_not_abandoned() {
         let job_headers = Headers(vec![(JOB_HEADER.to_owned(), "1".to_owned())]);
         let request_headers = Headers::default();
-        assert!(Uploads::Abandoned.includes(&job_headers, 0));
-        assert!(!Uploads::Abandoned.includes(&request_headers, 60_000));
-        assert!(Uploads::Abandoned.includes(&request_headers, ABANDONED_AFTER_MS));
-        assert!(Uploads::All.includes(&request_headers, 0));
+        assert!(UploadSelection::Abandoned.includes(&job_headers, 0));
+        assert!(!UploadSelection::Abandoned.includes(&request_headers, 60_000));
+        assert!(UploadSelection::Abandoned.includes(&request_headers, ABANDONED_AFTER_MS));
+        assert!(UploadSelection::All.includes(&request_headers, 0));
     }
 }

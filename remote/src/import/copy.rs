@@ -18,8 +18,8 @@ use tenfour_ops::checksum::{self, Hasher, Hashers};
 use tenfour_ops::encryption::WriteEncryption;
 use tenfour_ops::identity::VersionIdentity;
 use tenfour_ops::transfer::{
-    AuthorizedBucket, BodySummary, ComputedDigests, Destination, PutResult, Source, SourceError,
-    WriteError,
+    AuthorizedBucket, BodySummary, ComputedDigests, PutResult, Source, SourceError,
+    WriteDestination, WriteError,
 };
 use tenfour_ops::{OpError, attributes, now_ms};
 use tenfour_types::limits::{HEADERS_BYTES_MAX, PARTS_MAX, PUT_BYTES_MAX};
@@ -67,22 +67,22 @@ impl SourceObject<'_> {
     pub(super) async fn head(&self) -> Result<ObjectHead, RemoteError> {
         let response = self.request(Method::HEAD).send().await?;
         let mut head = ObjectHead::parse(&response)?;
-        self.add_tags_after_head(&mut head).await?;
+        self.fetch_tags_after_head(&mut head).await?;
         Ok(head)
     }
 
     /// Fetches the object's tags after a HEAD request, even if the response had no
     /// `x-amz-tagging-count`: some stores send that header only for a GET.
-    pub(super) async fn add_tags_after_head(
+    pub(super) async fn fetch_tags_after_head(
         &self,
         head: &mut ObjectHead,
     ) -> Result<(), RemoteError> {
-        let was_announced = std::mem::replace(&mut head.has_tags, true);
-        let result = self.add_tags(head).await;
+        let had_tag_count = std::mem::replace(&mut head.has_tags, true);
+        let result = self.fetch_tags_if_any(head).await;
         head.has_tags = !head.attributes.tags.is_empty();
         match result {
             // The store does not support tags.
-            Err(error) if !was_announced && matches!(error.status(), Some(400 | 405 | 501)) => {
+            Err(error) if !had_tag_count && matches!(error.status(), Some(400 | 405 | 501)) => {
                 Ok(())
             }
             result => result,
@@ -90,7 +90,7 @@ impl SourceObject<'_> {
     }
 
     /// Fetches the object's tags into `head`, if the GET response had a nonzero tag count.
-    pub(super) async fn add_tags(&self, head: &mut ObjectHead) -> Result<(), RemoteError> {
+    pub(super) async fn fetch_tags_if_any(&self, head: &mut ObjectHead) -> Result<(), RemoteError> {
         if head.has_tags {
             let (bucket, version_id) = (&self.import.settings.bucket, self.version_id());
             head.attributes.tags = self
@@ -107,7 +107,7 @@ impl SourceObject<'_> {
         let result = match self.version.etag.and_then(|etag| etag.parts) {
             _ if self.version.is_marker => {
                 self.identity()
-                    .place_marker(&*self.import.backend, self.import, self.key)
+                    .insert_delete_marker(&*self.import.backend, self.import, self.key)
                     .await?;
                 Ok(())
             }
@@ -194,7 +194,7 @@ impl SourceObject<'_> {
         head: &ObjectHead,
     ) -> Result<(Headers, WriteEncryption), ImportError> {
         let mut headers = validated_headers(head)?;
-        let encryption = WriteEncryption::for_copy(
+        let encryption = WriteEncryption::for_copy_from_remote(
             &*self.import.backend,
             &self.import.bucket.name,
             head.is_encrypted,
@@ -219,10 +219,10 @@ impl SourceObject<'_> {
                 "the object is larger than 5 GiB and cannot be read in parts; re-upload it to the source as a multipart upload".to_owned(),
             ));
         }
-        let _permit = pace.admit(self.version.size).await;
+        let _permit = pace.reserve_memory(self.version.size).await;
         let response = self.request(Method::GET).send().await?;
         let mut head = ObjectHead::parse(&response)?;
-        self.add_tags(&mut head).await?;
+        self.fetch_tags_if_any(&mut head).await?;
         let (headers, encryption) = self.prepare_headers_and_encryption(&head).await?;
         let expected_digests = self.expected_digests(&head);
         let mut download = Download::new(
@@ -232,7 +232,7 @@ impl SourceObject<'_> {
             pace,
         );
         download.verification = Some((self, expected_digests));
-        let destination = Destination::Object {
+        let destination = WriteDestination::Object {
             key: self.key.clone(),
             headers,
             precondition: Precondition::None,
@@ -244,7 +244,7 @@ impl SourceObject<'_> {
     async fn store(
         &self,
         encryption: &WriteEncryption,
-        destination: Destination,
+        destination: WriteDestination,
         download: &mut Download<'_>,
     ) -> Result<PutResult, ImportError> {
         let result = encryption
@@ -268,7 +268,7 @@ impl SourceObject<'_> {
         let head = self.head().await?;
         let (headers, encryption) = self.prepare_headers_and_encryption(&head).await?;
         let mut upload_headers = headers.clone();
-        if self.import.is_job {
+        if self.import.is_background_job {
             upload_headers
                 .0
                 .push((JOB_HEADER.to_owned(), "1".to_owned()));
@@ -290,7 +290,7 @@ impl SourceObject<'_> {
             .await?;
         let upload = upload
             .into_inner()
-            .ok_or_else(|| OpError::unexpected("CreateUpload"))?;
+            .ok_or_else(|| OpError::unexpected_response("CreateUpload"))?;
         let expected_digests = self.expected_digests(&head);
         let result = async {
             let parts: Vec<_> = futures::stream::iter(1..=part_count)
@@ -327,7 +327,9 @@ impl SourceObject<'_> {
         checksum_kinds: Vec<ChecksumKind>,
         pace: &Pace,
     ) -> Result<(PartRef, BodySummary), ImportError> {
-        let _permit = pace.admit(self.version.size / u64::from(part_count)).await;
+        let _permit = pace
+            .reserve_memory(self.version.size / u64::from(part_count))
+            .await;
         let request = match range {
             Some(range) => self.request(Method::GET).header("range", range),
             None => self
@@ -336,7 +338,7 @@ impl SourceObject<'_> {
         };
         let response = request.send().await?;
         let bytes = content_length(&response)?;
-        let destination = Destination::Part {
+        let destination = WriteDestination::Part {
             key: self.key.clone(),
             upload,
             number,
@@ -423,7 +425,7 @@ impl SourceObject<'_> {
         encryption: &WriteEncryption,
     ) -> Result<(), ImportError> {
         let BodySummary { etag, checksums } = digests;
-        let (headers, attributes): (Headers, Attributes) = attributes::split(headers);
+        let (headers, attributes): (Headers, Attributes) = attributes::split_attributes(headers);
         let build_command = |bucket: &AuthorizedBucket, version| {
             let body = Body::Parts {
                 upload,
@@ -441,7 +443,7 @@ impl SourceObject<'_> {
                 headers: headers.clone(),
                 body,
             };
-            self.identity().to_command(
+            self.identity().build_insert_command(
                 bucket,
                 self.key.clone(),
                 manifest,
@@ -451,7 +453,11 @@ impl SourceObject<'_> {
         };
         self.import
             .backend
-            .commit(&encryption.guard(self.import), self.key, &build_command)
+            .commit(
+                &encryption.guard_authorizer(self.import),
+                self.key,
+                &build_command,
+            )
             .await?;
         Ok(())
     }
@@ -627,7 +633,7 @@ impl<'a> Download<'a> {
                 Ok(None) => break,
                 Err(error) => return Err(self.record_failure(error)),
             }
-            self.pace.consume(self.chunk.len()).await;
+            self.pace.throttle_and_count(self.chunk.len()).await;
         }
         Ok(())
     }

@@ -12,7 +12,7 @@ const TIE_BREAK_BITS: u32 = 16;
 /// keys are discarded.
 const FIRST_PAGE_ENTRIES: u32 = 8;
 /// Maximum number of versions per key. A key's whole history is held in memory.
-const VERSIONS_MAX: usize = 1_000_000;
+const VERSIONS_PER_KEY_MAX: usize = 1_000_000;
 
 /// A version or delete marker at the source.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -28,12 +28,12 @@ pub(super) struct SourceVersion {
 
 /// A key at the source, with its versions, newest first.
 #[derive(Clone, Debug)]
-pub(super) struct History {
+pub(super) struct KeyHistory {
     pub(super) key: ObjectKey,
     pub(super) versions: Vec<SourceVersion>,
 }
 
-impl History {
+impl KeyHistory {
     /// Derives each version's `order` from its timestamp, so that all gateways compute the same
     /// value, and a version written to the source later sorts as newer than those already copied.
     /// Versions with equal timestamps are numbered from the oldest, so that adding a version never
@@ -90,7 +90,7 @@ impl History {
 /// Keys with their complete histories, and common prefixes.
 #[derive(Default)]
 pub(super) struct SourcePage {
-    pub(super) histories: Vec<History>,
+    pub(super) histories: Vec<KeyHistory>,
     /// Keys that this cluster cannot store, each with the reason.
     pub(super) rejected_keys: Vec<(String, ImportError)>,
     pub(super) prefixes: Vec<String>,
@@ -200,7 +200,7 @@ impl<'a> SourceScan<'a> {
             };
             for versions in complete_versions.chunk_by(|a, b| a.key == b.key) {
                 let key = &versions[0].key;
-                match History::new(key, versions) {
+                match KeyHistory::new(key, versions) {
                     Ok(history) => page.histories.push(history),
                     Err(error) => page.rejected_keys.push((key.clone(), error)),
                 }
@@ -214,7 +214,10 @@ impl Import {
     /// Returns one key's history, which is empty if the source does not have the key. S3 cannot
     /// list a single key, so this lists with the key as the prefix: the key's own versions come
     /// first.
-    pub(super) async fn history(&self, key: &ObjectKey) -> Result<History, ImportError> {
+    pub(super) async fn fetch_source_history(
+        &self,
+        key: &ObjectKey,
+    ) -> Result<KeyHistory, ImportError> {
         let mut query = ListQuery {
             with_versions: self.settings.is_versioned,
             prefix: key.to_string(),
@@ -237,7 +240,7 @@ impl Import {
                     .filter(|version| version.key == key.as_str()),
             );
             if is_past_key || listing.continuation.is_empty() {
-                return History::new(key.as_str(), &versions);
+                return KeyHistory::new(key.as_str(), &versions);
             }
             check_history_length(&versions)?;
             (query.continuation, query.limit) = (listing.continuation, LIST_KEYS_MAX as u32);
@@ -325,9 +328,9 @@ fn before_dot_component(path: &str) -> &str {
 }
 
 fn check_history_length(versions: &[ListedVersion]) -> Result<(), ImportError> {
-    match versions.get(VERSIONS_MAX) {
+    match versions.get(VERSIONS_PER_KEY_MAX) {
         Some(version) => Err(ImportError::Rejected(format!(
-            "the key {:?} has more than {VERSIONS_MAX} versions; delete some at the source",
+            "the key {:?} has more than {VERSIONS_PER_KEY_MAX} versions; delete some at the source",
             version.key
         ))),
         None => Ok(()),
@@ -353,7 +356,7 @@ mod tests {
             .enumerate()
             .map(listed_version)
             .collect();
-        History::new("k", &versions)
+        KeyHistory::new("k", &versions)
             .unwrap()
             .versions
             .iter()

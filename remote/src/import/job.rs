@@ -4,8 +4,8 @@
 //! checkpoint covers only keys that are done. Copies are idempotent, so it is harmless if a gateway
 //! copies the keys after the last checkpoint again, or if two gateways briefly both run the job.
 
-use super::control::{Uploads, record_progress};
-use super::history::{History, SourceScan};
+use super::control::{UploadSelection, record_progress};
+use super::history::{KeyHistory, SourceScan};
 use super::pace::Pace;
 use super::{Import, ImportError};
 use parking_lot::Mutex;
@@ -60,14 +60,14 @@ impl Import {
         if progress.copied.is_done {
             return Ok(());
         }
-        self.abort_uploads(Uploads::Abandoned).await?;
+        self.abort_uploads(UploadSelection::Abandoned).await?;
         let (progress, pace) = (
             Mutex::new(progress),
             Arc::new(Pace::new(self.settings.bytes_per_second)),
         );
         let result = tokio::select! {
             result = self.copy_all(&progress, &pace) => result,
-            Err(error) = self.count_all(&progress) => Err(error),
+            Err(error) = self.count_source_versions(&progress) => Err(error),
             error = self.write_checkpoints(&progress, &pace) => Err(error),
         };
         let mut progress = progress.into_inner();
@@ -91,7 +91,10 @@ impl Import {
         result
     }
 
-    async fn count_all(&self, progress: &Mutex<ImportProgress>) -> Result<(), ImportError> {
+    async fn count_source_versions(
+        &self,
+        progress: &Mutex<ImportProgress>,
+    ) -> Result<(), ImportError> {
         let ImportScan {
             last_key,
             mut is_done,
@@ -178,8 +181,8 @@ impl Import {
         let mut page = scan.next_page().await?;
         loop {
             let has_more = page.end.is_some();
-            let start_page = async {
-                let states = self.state(&page.keys(), &[]).await?.keys;
+            let spawn_page_tasks = async {
+                let states = self.query_import_state(&page.keys(), &[]).await?.keys;
                 let histories = page
                     .histories
                     .into_iter()
@@ -195,7 +198,7 @@ impl Import {
                 for (key, entry) in entries {
                     let (import, pace, permit) = (
                         Self {
-                            is_job: true,
+                            is_background_job: true,
                             ..self.clone()
                         },
                         pace.clone(),
@@ -219,9 +222,9 @@ impl Import {
                 Ok(())
             };
             if !has_more {
-                return start_page.await;
+                return spawn_page_tasks.await;
             }
-            ((), page) = tokio::try_join!(start_page, scan.next_page())?;
+            ((), page) = tokio::try_join!(spawn_page_tasks, scan.next_page())?;
         }
     }
 
@@ -230,7 +233,7 @@ impl Import {
     /// every key is returned instead, and interrupts the pass.
     async fn copy_key(
         &self,
-        mut history: History,
+        mut history: KeyHistory,
         mut state: ImportedKey,
         pace: &Pace,
     ) -> Result<KeyReport, ImportError> {
@@ -248,7 +251,7 @@ impl Import {
             let delay = delays.next();
             sleep(delay.unwrap_or_default().scaled()).await;
             // The key may have changed at the source.
-            history = match self.history(&history.key).await {
+            history = match self.fetch_source_history(&history.key).await {
                 Err(error @ ImportError::Rejected(_)) => {
                     report.failure = Some(error);
                     return Ok(report);
@@ -302,13 +305,13 @@ fn affects_all_keys(error: &OpError) -> bool {
             OpError::Access(_)
                 | OpError::Cluster(_)
                 | OpError::Key(_)
-                | OpError::LevelTooLow(_)
+                | OpError::InsufficientFeatureLevel(_)
                 | OpError::Read(ReadError::Access(_))
                 | OpError::Write(
                     WriteError::Access(_)
                         | WriteError::EncryptionChanged
                         | WriteError::Full(_)
-                        | WriteError::LevelTooLow(_)
+                        | WriteError::InsufficientFeatureLevel(_)
                 )
         )
 }

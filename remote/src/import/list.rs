@@ -4,7 +4,7 @@
 //! the local page. If a source key is omitted because it has already been imported, the local page
 //! is then guaranteed to include it.
 
-use super::history::{History, SourceScan, SourceVersion};
+use super::history::{KeyHistory, SourceScan, SourceVersion};
 use super::{Import, ImportError};
 use crate::client::ListQuery;
 use std::cmp::Reverse;
@@ -24,7 +24,7 @@ const SOURCE_PAGES_PER_RESPONSE_MAX: usize = 4;
 const EMPTY_PAGES_MAX: usize = 1000;
 /// Number of source pages that are searched for a live key under a common prefix. If they have only
 /// deleted keys, the prefix is listed anyway.
-const PROBED_PAGES_MAX: usize = 10;
+const PREFIX_PROBE_PAGES_MAX: usize = 10;
 
 /// The configuration version, the entries, and whether more entries follow.
 type Page<E> = (ConfigVersion, Vec<E>, bool);
@@ -37,7 +37,7 @@ trait Entry: Clone + Send + Sync {
     fn position(&self) -> (&str, VersionId);
     fn prefix(prefix: String) -> Self;
     /// Returns the entries for a source key that have not been deleted or replaced locally.
-    fn from_source(history: &History, state: ImportedKey) -> Vec<Self>;
+    fn from_source(history: &KeyHistory, state: ImportedKey) -> Vec<Self>;
     async fn list_local(
         import: &Import,
         request: VersionsRequest,
@@ -56,7 +56,7 @@ impl Entry for ListEntry {
         Self::CommonPrefix(prefix)
     }
 
-    fn from_source(history: &History, state: ImportedKey) -> Vec<Self> {
+    fn from_source(history: &KeyHistory, state: ImportedKey) -> Vec<Self> {
         let current_version = history
             .versions
             .first()
@@ -110,7 +110,7 @@ impl Entry for VersionListEntry {
         Self::CommonPrefix(prefix)
     }
 
-    fn from_source(history: &History, state: ImportedKey) -> Vec<Self> {
+    fn from_source(history: &KeyHistory, state: ImportedKey) -> Vec<Self> {
         let is_visible = |version: &SourceVersion| {
             !(state.has_tombstone || (version.id.is_null() && state.null_version.is_some()))
         };
@@ -191,7 +191,7 @@ impl Import {
                 .is_none_or(|delimiter| delimiter.is_empty() || !key_suffix.contains(delimiter))
             && let Ok(key) = ObjectKey::new(key)
         {
-            let history = self.history(&key).await?;
+            let history = self.fetch_source_history(&key).await?;
             let state = self.key_state(&key).await?;
             let source_id = history
                 .versions
@@ -241,7 +241,9 @@ impl Import {
             if let Some((_, error)) = page.rejected_keys.pop() {
                 return Err(error);
             }
-            let state = self.state(&page.keys(), &page.prefixes).await?;
+            let state = self
+                .query_import_state(&page.keys(), &page.prefixes)
+                .await?;
             for (history, key_state) in page.histories.iter().zip(state.keys) {
                 source_entries.extend(E::from_source(history, key_state));
             }
@@ -283,9 +285,9 @@ impl Import {
             ..ListQuery::default()
         };
         let mut scan = SourceScan::new(self, query);
-        for _ in 0..PROBED_PAGES_MAX {
+        for _ in 0..PREFIX_PROBE_PAGES_MAX {
             let page = scan.next_page().await?;
-            let state = self.state(&page.keys(), &[]).await?;
+            let state = self.query_import_state(&page.keys(), &[]).await?;
             if page
                 .histories
                 .iter()

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep_until};
 
 /// Gateway buffer memory that the transfers of one job may hold, in MiB. The rest is left for
 /// client requests.
-const MEMORY_MIB: usize = 128;
+const MEMORY_BUDGET_MIB: usize = 128;
 /// The most that one transfer is charged against the memory budget, however large it is: about one
 /// stripe with its parity.
 const TRANSFER_MIB_MAX: u64 = 16;
@@ -21,7 +21,7 @@ pub(super) struct Pace {
     bytes_per_second: Option<u64>,
     /// The time at which the bytes received so far will have been paid for at the rate limit.
     due_at: Mutex<Instant>,
-    memory: Semaphore,
+    memory_mib_permits: Semaphore,
     received_bytes: AtomicU64,
 }
 
@@ -30,7 +30,7 @@ impl Pace {
         Self {
             bytes_per_second,
             due_at: Mutex::new(Instant::now()),
-            memory: Semaphore::new(MEMORY_MIB),
+            memory_mib_permits: Semaphore::new(MEMORY_BUDGET_MIB),
             received_bytes: AtomicU64::new(0),
         }
     }
@@ -41,15 +41,15 @@ impl Pace {
 
     /// Waits until the memory budget allows a transfer of this size. Hold the permit during the
     /// transfer.
-    pub(super) async fn admit(&self, bytes: u64) -> Option<SemaphorePermit<'_>> {
-        self.memory
+    pub(super) async fn reserve_memory(&self, bytes: u64) -> Option<SemaphorePermit<'_>> {
+        self.memory_mib_permits
             .acquire_many((bytes >> 20).min(TRANSFER_MIB_MAX) as u32)
             .await
             .ok()
     }
 
     /// Like `throttle`, and counts the bytes as progress.
-    pub(super) async fn consume(&self, bytes: usize) {
+    pub(super) async fn throttle_and_count(&self, bytes: usize) {
         // At a low limit, one chunk may take minutes. Count it in steps, so that the reported rate
         // is steady.
         let step_bytes = self

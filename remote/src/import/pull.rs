@@ -1,9 +1,9 @@
 //! Pulls a key: copies its missing versions, newest first. Concurrent pulls share each copy.
 
 use super::copy::SourceObject;
-use super::history::{History, SourceVersion};
+use super::history::{KeyHistory, SourceVersion};
 use super::pace::Pace;
-use super::{CopyId, Import, ImportError, Imports};
+use super::{CopyId, Import, ImportError, SharedImportState};
 use std::collections::hash_map::Entry;
 use std::time::Duration;
 use tenfour_metadata_client::api::index::ImportedKey;
@@ -12,15 +12,15 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 /// The right to copy a version. Dropping it wakes the pulls that wait for the same version.
-struct Claim<'a> {
-    imports: &'a Imports,
+struct CopyClaim<'a> {
+    imports: &'a SharedImportState,
     copy: CopyId,
     _sender: watch::Sender<()>,
 }
 
-impl Drop for Claim<'_> {
+impl Drop for CopyClaim<'_> {
     fn drop(&mut self) {
-        self.imports.copies.lock().remove(&self.copy);
+        self.imports.copies_in_progress.lock().remove(&self.copy);
     }
 }
 
@@ -30,18 +30,19 @@ impl Import {
     /// Object Lock settings of the versions that are already imported.
     pub(super) async fn pull(
         &self,
-        history: &History,
+        history: &KeyHistory,
         state: ImportedKey,
         pace: &Pace,
     ) -> Result<(), ImportError> {
         for version in history.versions.iter().take_while(|_| !state.has_tombstone) {
-            let is_here = match version.id.is_null() {
+            let is_imported = match version.id.is_null() {
                 true => state.null_version >= Some(version.id),
                 false => state.has_versions && self.has_version(&history.key, version.id).await?,
             };
-            if !is_here {
-                self.copy_once(&history.key, *version, pace).await?;
-            } else if self.is_job && !version.is_marker && !state.has_changed_attributes {
+            if !is_imported {
+                self.copy_or_join(&history.key, *version, pace).await?;
+            } else if self.is_background_job && !version.is_marker && !state.has_changed_attributes
+            {
                 self.update_attributes(&history.key, *version).await?;
             }
         }
@@ -53,13 +54,16 @@ impl Import {
     /// client's retry finds the object.
     pub(super) async fn pull_on_demand(
         &self,
-        history: History,
+        history: KeyHistory,
         state: ImportedKey,
         max_wait: Duration,
     ) -> Result<(), ImportError> {
         let deadline = Instant::now() + max_wait;
-        let Ok(Ok(permit)) =
-            timeout_at(deadline, self.shared.demand_pulls.clone().acquire_owned()).await
+        let Ok(Ok(permit)) = timeout_at(
+            deadline,
+            self.shared.on_demand_pull_permits.clone().acquire_owned(),
+        )
+        .await
         else {
             return Err(ImportError::InProgress);
         };
@@ -76,14 +80,14 @@ impl Import {
 
     /// Starts a pull in the background, unless the key is already being pulled or too many pulls
     /// are running. The job copies any key that is skipped.
-    pub(super) fn pull_early(&self, history: History, state: ImportedKey) {
+    pub(super) fn pull_early(&self, history: KeyHistory, state: ImportedKey) {
         let is_running = history.versions.iter().any(|version| {
             let copy = self.copy_id(&history.key, version.id, false);
-            self.shared.copies.lock().contains_key(&copy)
+            self.shared.copies_in_progress.lock().contains_key(&copy)
         });
         let (false, Ok(permit)) = (
             is_running,
-            self.shared.early_pulls.clone().try_acquire_owned(),
+            self.shared.early_pull_permits.clone().try_acquire_owned(),
         ) else {
             return;
         };
@@ -101,14 +105,14 @@ impl Import {
         Ok(view.is_some_and(|view| !id.is_null() || view.attributes.id >= id))
     }
 
-    async fn copy_once(
+    async fn copy_or_join(
         &self,
         key: &ObjectKey,
         version: SourceVersion,
         pace: &Pace,
     ) -> Result<(), ImportError> {
         let _claim = loop {
-            match self.claim(self.copy_id(key, version.id, pace.is_limited())) {
+            match self.try_claim_copy(self.copy_id(key, version.id, pace.is_limited())) {
                 Ok(claim) => break claim,
                 Err(mut other_copy) => drop(other_copy.changed().await),
             }
@@ -136,13 +140,13 @@ impl Import {
         }
     }
 
-    fn claim(&self, copy: CopyId) -> Result<Claim<'_>, watch::Receiver<()>> {
-        match self.shared.copies.lock().entry(copy.clone()) {
+    fn try_claim_copy(&self, copy: CopyId) -> Result<CopyClaim<'_>, watch::Receiver<()>> {
+        match self.shared.copies_in_progress.lock().entry(copy.clone()) {
             Entry::Occupied(entry) => Err(entry.get().clone()),
             Entry::Vacant(entry) => {
                 let (sender, receiver) = watch::channel(());
                 entry.insert(receiver);
-                Ok(Claim {
+                Ok(CopyClaim {
                     imports: &self.shared,
                     copy,
                     _sender: sender,

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
 use tenfour_ops::transfer::{
-    AccessError, BodyStream, OpenObject, PASSED_THROUGH, ReadError, ReadRange,
+    AccessError, BodyStream, OpenObject, PASSED_THROUGH_COMMAND_ID, ReadError, ReadRange,
 };
 use tenfour_ops::transport::Transports;
 use tenfour_ops::{GroupSelector, OpError};
@@ -37,7 +37,10 @@ impl Import {
         if state.has_tombstone || (state.has_versions && version.is_none()) {
             return Ok(None);
         }
-        let mut history = self.history(key).await.map_err(to_read_error)?;
+        let mut history = self
+            .fetch_source_history(key)
+            .await
+            .map_err(to_read_error)?;
         let is_requested =
             |candidate: &SourceVersion| version.is_none_or(|version| version.matches(candidate.id));
         let Some(position) = history.versions.iter().position(is_requested) else {
@@ -125,13 +128,13 @@ impl Import {
         let mut head = ObjectHead::parse(&response).map_err(to_read_error)?;
         // Fetch the tags, because access policies may depend on them.
         let tags_result = if requested_range == ReadRange::Head {
-            source_object.add_tags_after_head(&mut head).await
+            source_object.fetch_tags_after_head(&mut head).await
         } else {
-            source_object.add_tags(&mut head).await
+            source_object.fetch_tags_if_any(&mut head).await
         };
         tags_result.map_err(to_read_error)?;
         let manifest = Manifest {
-            version: PASSED_THROUGH,
+            version: PASSED_THROUGH_COMMAND_ID,
             size,
             etag: version.etag.unwrap_or(ETag {
                 md5: [0; 16],
@@ -182,7 +185,7 @@ impl Import {
     pub async fn query_parts(&self, mut query: IndexQuery) -> Result<IndexResponse, OpError> {
         let IndexQuery::ObjectParts {
             key,
-            version: version @ PASSED_THROUGH,
+            version: version @ PASSED_THROUGH_COMMAND_ID,
             id,
             ..
         } = &mut query
@@ -190,7 +193,7 @@ impl Import {
             return Ok(IndexResponse::ObjectParts(None));
         };
         let key = key.clone();
-        self.fetch(&key, Some(id.to_ref()))
+        self.import_version(&key, Some(id.to_ref()))
             .await
             .map_err(AccessError::from)?;
         if let Some(view) = self.find_local(&key, id.to_ref()).await? {

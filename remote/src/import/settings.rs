@@ -7,7 +7,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use serde::Serialize;
 use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_ops::checksum::{self, Hasher};
-use tenfour_types::xml::{element_text, elements, has_root};
+use tenfour_types::xml::{element_text, elements, has_complete_root};
 use tenfour_types::{ChecksumKind, Versioning};
 
 /// A bucket setting.
@@ -15,7 +15,7 @@ struct Setting {
     subresource: &'static str,
     /// The expected XML root element; empty for JSON. It is checked because a store that does not
     /// support the setting may return a bucket listing instead.
-    root: &'static str,
+    root_element: &'static str,
     /// The setting counts as configured only if its XML contains this element; empty if no element
     /// is required.
     required_element: &'static str,
@@ -31,7 +31,7 @@ const fn setting(
 ) -> Setting {
     Setting {
         subresource,
-        root,
+        root_element: root,
         required_element,
         skip_reason,
     }
@@ -138,7 +138,7 @@ impl S3Bucket<'_> {
             // Every bucket has one grant, to its owner, so only additional grants count.
             "acl" => elements(&text, "Grant").count() > 1,
             _ => {
-                has_root(&text, setting.root)
+                has_complete_root(&text, setting.root_element)
                     && (setting.required_element.is_empty()
                         || elements(&text, setting.required_element).next().is_some())
             }
@@ -166,7 +166,7 @@ impl S3Bucket<'_> {
 /// versions depend on them.
 pub async fn copy_settings(
     source: S3Bucket<'_>,
-    target: S3Bucket<'_>,
+    destination: S3Bucket<'_>,
     existing_settings: &BucketSettings,
 ) -> Result<Vec<SettingOutcome>, RemoteError> {
     let mut outcomes = Vec::new();
@@ -181,7 +181,7 @@ pub async fn copy_settings(
         let status = element_text(&text, "Status").unwrap_or_default();
         if existing_settings.versioning == Versioning::Off {
             let status = tenfour_types::xml::escape(&status);
-            target.put(&VERSIONING, format!("<VersioningConfiguration><Status>{status}</Status></VersioningConfiguration>")).await?;
+            destination.put(&VERSIONING, format!("<VersioningConfiguration><Status>{status}</Status></VersioningConfiguration>")).await?;
         }
         let has_same_status = existing_settings.versioning == Versioning::Off
             || (existing_settings.versioning == Versioning::Enabled) == (status == "Enabled");
@@ -209,7 +209,7 @@ pub async fn copy_settings(
     }
     if let Some(text) = source.get(&OBJECT_LOCK).await? {
         if existing_settings.object_lock.is_none() {
-            target.put(&OBJECT_LOCK, text).await?;
+            destination.put(&OBJECT_LOCK, text).await?;
         }
         record_outcome(
             OBJECT_LOCK.subresource,
@@ -231,7 +231,7 @@ pub async fn copy_settings(
             {
                 already_set_reason.map(str::to_owned)
             }
-            (Ok(Some(text)), None) => match target.put(setting, text).await {
+            (Ok(Some(text)), None) => match destination.put(setting, text).await {
                 Ok(()) => None,
                 Err(RemoteError::Status {
                     status: 400..=499 | 501,

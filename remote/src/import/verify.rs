@@ -1,6 +1,6 @@
 //! Compares every version at the source with its copy.
 
-use super::attributes::different_attribute;
+use super::attributes::first_differing_attribute;
 use super::copy::SourceObject;
 use super::history::{SourceScan, SourceVersion};
 use super::{Import, ImportError};
@@ -56,7 +56,7 @@ enum VersionComparison {
 }
 
 impl Comparison {
-    pub fn is_complete(&self) -> bool {
+    pub fn has_no_problems(&self) -> bool {
         self.missing + self.different == 0
     }
 
@@ -224,7 +224,7 @@ impl Import {
             version,
         };
         let source_attributes = source_object.head().await?.attributes;
-        let Some(property) = different_attribute(&source_attributes, attributes) else {
+        let Some(property) = first_differing_attribute(&source_attributes, attributes) else {
             return Ok(VersionComparison::Equal);
         };
         let state = self.key_state(key).await?;

@@ -19,7 +19,7 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What a command needs before it can be committed to a bucket that is being imported.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Dependency {
+pub enum ImportPrerequisite {
     /// The key must not exist at the source.
     Absence,
     /// This version must have been imported. `None` means the current version.
@@ -33,13 +33,13 @@ pub enum Dependency {
     HistoryAndTombstone,
 }
 
-impl Dependency {
-    pub fn of(command: &IndexCommand) -> Option<Self> {
+impl ImportPrerequisite {
+    pub fn for_command(command: &IndexCommand) -> Option<Self> {
         match command {
             IndexCommand::PutObject { precondition, .. }
             | IndexCommand::PutVersion { precondition, .. }
             | IndexCommand::CompleteUpload { precondition, .. }
-            | IndexCommand::CompleteVersion { precondition, .. } => match precondition {
+            | IndexCommand::CompleteVersionedUpload { precondition, .. } => match precondition {
                 Precondition::None => None,
                 Precondition::Absent => Some(Self::Absence),
                 _ => Some(Self::Version(None)),
@@ -60,7 +60,9 @@ impl Dependency {
                 version: Some(_), ..
             } => Some(Self::HistoryAndTombstone),
             IndexCommand::DeleteVersion {
-                conditions, marker, ..
+                conditions,
+                marker_params: marker,
+                ..
             } => {
                 let is_conditional = *conditions != DeleteConditions::default();
                 match marker.versioning {
@@ -101,18 +103,22 @@ impl Dependency {
 
 impl Import {
     /// Fetches from the source what a command depends on. The caller must then call
-    /// [`Dependency::add_tombstone`] before it commits the command.
-    pub async fn prepare(&self, key: &ObjectKey, dependency: Dependency) -> Result<(), OpError> {
+    /// [`ImportPrerequisite::add_tombstone`] before it commits the command.
+    pub async fn prepare(
+        &self,
+        key: &ObjectKey,
+        dependency: ImportPrerequisite,
+    ) -> Result<(), OpError> {
         let result = match dependency {
-            Dependency::Absence => match self.exists_only_at_source(key).await {
+            ImportPrerequisite::Absence => match self.exists_only_at_source(key).await {
                 Ok(true) => return Err(OpError::PreconditionFailed),
                 result => result.map(drop),
             },
-            Dependency::Version(version) | Dependency::Attributes(version) => {
-                self.fetch(key, version).await
+            ImportPrerequisite::Version(version) | ImportPrerequisite::Attributes(version) => {
+                self.import_version(key, version).await
             }
-            Dependency::HistoryAndTombstone => self.fetch_history(key).await,
-            Dependency::Tombstone => Ok(()),
+            ImportPrerequisite::HistoryAndTombstone => self.import_all_versions(key).await,
+            ImportPrerequisite::Tombstone => Ok(()),
         };
         result.map_err(|error| OpError::from(AccessError::from(error)))
     }
@@ -123,7 +129,7 @@ impl Import {
             return Ok(false);
         }
         Ok(self
-            .history(key)
+            .fetch_source_history(key)
             .await?
             .versions
             .first()
@@ -131,7 +137,7 @@ impl Import {
     }
 
     /// Imports a version and all newer versions of its key. `None` means the current version.
-    pub async fn fetch(
+    pub async fn import_version(
         &self,
         key: &ObjectKey,
         version: Option<VersionRef>,
@@ -144,7 +150,7 @@ impl Import {
         if is_imported || state.has_tombstone {
             return Ok(());
         }
-        let mut history = self.history(key).await?;
+        let mut history = self.fetch_source_history(key).await?;
         let position = history
             .versions
             .iter()
@@ -155,12 +161,12 @@ impl Import {
         self.pull_on_demand(history, state, FETCH_TIMEOUT).await
     }
 
-    async fn fetch_history(&self, key: &ObjectKey) -> Result<(), ImportError> {
+    async fn import_all_versions(&self, key: &ObjectKey) -> Result<(), ImportError> {
         let state = self.key_state(key).await?;
         if state.has_tombstone {
             return Ok(());
         }
-        self.pull_on_demand(self.history(key).await?, state, FETCH_TIMEOUT)
+        self.pull_on_demand(self.fetch_source_history(key).await?, state, FETCH_TIMEOUT)
             .await
     }
 }

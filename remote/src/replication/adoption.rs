@@ -3,8 +3,8 @@
 //! version ids. The key's newest version there may instead be the replica of another version, sent
 //! in the meantime. Adopting that one would leave the task's version unreplicated.
 
-use super::destination::Target;
-use super::failure::Failure;
+use super::destination::DestinationBucket;
+use super::failure::ReplicationFailure;
 use super::source::Source;
 use crate::client::{ListedVersion, Method, ObjectHead};
 use md5::{Digest as _, Md5};
@@ -15,11 +15,11 @@ use tenfour_types::{Headers, Manifest};
 /// Whether `candidate` has the data and the metadata of the version that `manifest` describes.
 pub(super) async fn is_replica(
     source: &Source,
-    target: &Target,
+    target: &DestinationBucket,
     task: &Task,
     manifest: &Manifest,
     candidate: &ListedVersion,
-) -> Result<bool, Failure> {
+) -> Result<bool, ReplicationFailure> {
     if candidate.is_marker || candidate.size != manifest.size {
         return Ok(false);
     }
@@ -30,7 +30,7 @@ pub(super) async fn is_replica(
     let head_request = request(Method::HEAD).header("x-amz-checksum-mode", "ENABLED");
     let head_response = head_request.send().await?;
     let head = ObjectHead::parse(&head_response)?;
-    if !has_metadata(&head.headers, &manifest.headers) {
+    if !contains_user_metadata(&head.headers, &manifest.headers) {
         return Ok(false);
     }
     let mut checksums = head.checksums.iter();
@@ -55,7 +55,7 @@ pub(super) async fn is_replica(
 
 /// Whether `candidate` has all the user metadata values of `original`. Names and empty values are
 /// ignored, because stores rewrite names and drop entries without a value.
-fn has_metadata(candidate: &Headers, original: &Headers) -> bool {
+fn contains_user_metadata(candidate: &Headers, original: &Headers) -> bool {
     metadata_values(original).all(|value| metadata_values(candidate).any(|other| other == value))
 }
 
@@ -83,7 +83,7 @@ mod tests {
         let original = headers([("run_id", "7"), ("note", "")]);
         let rewritten = headers([("run-id", "7"), ("added", "by the store")]);
         let other = headers([("run_id", "8"), ("note", "")]);
-        assert!(has_metadata(&rewritten, &original));
-        assert!(!has_metadata(&other, &original));
+        assert!(contains_user_metadata(&rewritten, &original));
+        assert!(!contains_user_metadata(&other, &original));
     }
 }

@@ -1,6 +1,6 @@
 //! Sends a version's tags, retention and legal hold to a replica that already exists.
 
-use super::destination::Target;
+use super::destination::DestinationBucket;
 use crate::client::{Method, ObjectHead, RemoteError, Request};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -22,7 +22,7 @@ pub(super) fn active_retention(attributes: &Attributes) -> Option<Retention> {
 
 /// Changes the attributes of the replica `version_id`, described by `replica`, to `desired`.
 pub(super) async fn update(
-    target: &Target,
+    target: &DestinationBucket,
     (key, version_id): (&str, &str),
     replica: &ObjectHead,
     desired: &Attributes,

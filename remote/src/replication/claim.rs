@@ -2,7 +2,7 @@
 //! another gateway needs to take over if this one is killed: the destination's newest version id
 //! before the attempt, and the multipart upload id.
 
-use super::failure::Failure;
+use super::failure::ReplicationFailure;
 use super::source::Source;
 use std::time::Duration;
 use tenfour_metadata_client::api::index::replication::{Attempt, Task, TaskChange};
@@ -31,10 +31,10 @@ pub(super) struct KeyLock<'a> {
 }
 
 impl<'a> KeyLock<'a> {
-    pub(super) fn acquire(source: &'a Source, task: &Task) -> Result<Self, Failure> {
+    pub(super) fn acquire(source: &'a Source, task: &Task) -> Result<Self, ReplicationFailure> {
         let key = (source.bucket, task.key.clone());
         if !source.shared.locked_keys.lock().insert(key.clone()) {
-            return Err(Failure::Superseded);
+            return Err(ReplicationFailure::Superseded);
         }
         Ok(Self { source, key })
     }
@@ -48,12 +48,12 @@ impl Drop for KeyLock<'_> {
 
 impl<'a> Claim<'a> {
     /// Fails while another gateway's claim on the task lasts.
-    pub(super) fn check_available(source: &Source, task: &Task) -> Result<(), Failure> {
+    pub(super) fn check_available(source: &Source, task: &Task) -> Result<(), ReplicationFailure> {
         match &task.attempt {
             Some(attempt)
                 if attempt.holder != source.host().lease_id() && attempt.expires_ms > now_ms() =>
             {
-                Err(Failure::Superseded)
+                Err(ReplicationFailure::Superseded)
             }
             _ => Ok(()),
         }
@@ -62,12 +62,12 @@ impl<'a> Claim<'a> {
     pub(super) async fn acquire(
         source: &'a Source,
         task: &'a Task,
-        previous_id: Option<String>,
-    ) -> Result<Self, Failure> {
+        previous_newest_id: Option<String>,
+    ) -> Result<Self, ReplicationFailure> {
         let attempt = Attempt {
             holder: source.host().lease_id(),
-            expires_ms: expiry_ms(),
-            previous_id,
+            expires_ms: new_claim_expiry_ms(),
+            previous_id: previous_newest_id,
             upload_id: task
                 .attempt
                 .as_ref()
@@ -87,12 +87,12 @@ impl<'a> Claim<'a> {
     }
 
     /// Records the multipart upload, so that the next attempt can abort it.
-    pub(super) async fn set_upload(&self, upload_id: &str) -> Result<(), Failure> {
+    pub(super) async fn set_upload(&self, upload_id: &str) -> Result<(), ReplicationFailure> {
         self.renew(Some(upload_id)).await
     }
 
     /// Renews the claim until that fails, and returns why. The transfer must then stop.
-    pub(super) async fn keep(&self) -> Failure {
+    pub(super) async fn keep(&self) -> ReplicationFailure {
         loop {
             sleep(RENEWAL_INTERVAL.scaled()).await;
             if let Err(failure) = self.renew(None).await {
@@ -101,10 +101,10 @@ impl<'a> Claim<'a> {
         }
     }
 
-    async fn renew(&self, new_upload_id: Option<&str>) -> Result<(), Failure> {
+    async fn renew(&self, new_upload_id: Option<&str>) -> Result<(), ReplicationFailure> {
         let mut attempt = self.attempt.lock().await;
         let expected = Some(attempt.clone());
-        attempt.expires_ms = expiry_ms();
+        attempt.expires_ms = new_claim_expiry_ms();
         if let Some(upload_id) = new_upload_id {
             attempt.upload_id = Some(upload_id.to_owned());
         }
@@ -117,6 +117,6 @@ impl<'a> Claim<'a> {
     }
 }
 
-fn expiry_ms() -> u64 {
+fn new_claim_expiry_ms() -> u64 {
     now_ms() + CLAIM_DURATION.scaled().as_millis() as u64
 }

@@ -3,7 +3,7 @@
 use crate::client::{
     HeaderMap, ListQuery, ListedVersion, Method, RemoteClient, RemoteError, Request, Response,
 };
-use crate::remotes::Clients;
+use crate::remotes::RemoteClientCache;
 use std::sync::Arc;
 use tenfour_kms::KeyManager;
 use tenfour_metadata_client::Metadata;
@@ -16,7 +16,7 @@ use tenfour_types::xml::element_text;
 pub(super) const VERSION_ID_HEADER: &str = "x-amz-version-id";
 
 /// A destination bucket that had versioning enabled when it was opened.
-pub(super) struct Target {
+pub(super) struct DestinationBucket {
     client: Arc<RemoteClient>,
     pub(super) destination: Destination,
     /// Identifies the bucket if it is in a tenfour cluster (see `FINGERPRINT_HEADER`); `None` for
@@ -26,15 +26,15 @@ pub(super) struct Target {
 }
 
 /// The result of looking up a version at the destination.
-pub(super) enum Lookup {
+pub(super) enum VersionLookup {
     Missing,
-    Marker,
+    DeleteMarker,
     Object(Box<Response>),
 }
 
-impl Target {
+impl DestinationBucket {
     pub(super) async fn open(
-        clients: &Clients,
+        clients: &RemoteClientCache,
         keys: &KeyManager,
         config: &Config,
         destination: &Destination,
@@ -71,22 +71,28 @@ impl Target {
         self.client.request(method, &self.destination.bucket, key)
     }
 
-    pub(super) async fn look_up(&self, key: &str, version_id: &str) -> Result<Lookup, RemoteError> {
+    pub(super) async fn look_up(
+        &self,
+        key: &str,
+        version_id: &str,
+    ) -> Result<VersionLookup, RemoteError> {
         let request = self
             .request(Method::HEAD, key)
             .query("versionId", version_id);
-        let response = request.send_unchecked().await?;
+        let response = request.send_ignoring_status().await?;
         // Some stores report a delete marker as 404 instead of 405.
         let is_marker = response.header("x-amz-delete-marker") == Some("true")
             && response
                 .header(VERSION_ID_HEADER)
                 .is_none_or(|id| id == version_id);
         match response.status {
-            200 => Ok(Lookup::Object(Box::new(response))),
-            status if status == 405 || (status == 404 && is_marker) => Ok(Lookup::Marker),
+            200 => Ok(VersionLookup::Object(Box::new(response))),
+            status if status == 405 || (status == 404 && is_marker) => {
+                Ok(VersionLookup::DeleteMarker)
+            }
             // 400 means that the store rejects the id's format: the id came from an earlier
             // destination.
-            400 | 404 => Ok(Lookup::Missing),
+            400 | 404 => Ok(VersionLookup::Missing),
             _ => Err(response.into_error().await),
         }
     }
@@ -134,19 +140,25 @@ async fn require_versioning(client: &RemoteClient, bucket: &str) -> Result<Heade
 }
 
 /// Checks destinations for PutBucketReplication.
-pub struct Checker {
+pub struct DestinationChecker {
     pub metadata: Metadata,
     pub keys: Arc<KeyManager>,
 }
 
-impl Checker {
+impl DestinationChecker {
     async fn check_target(
         &self,
         source: &Bucket,
         destination: &Destination,
     ) -> Result<(), RemoteError> {
         let config = self.metadata.config();
-        let target = Target::open(&Clients::default(), &self.keys, &config, destination).await?;
+        let target = DestinationBucket::open(
+            &RemoteClientCache::default(),
+            &self.keys,
+            &config,
+            destination,
+        )
+        .await?;
         let problem = if target.fingerprint == Some(bucket_fingerprint(source)) {
             "the destination is the source bucket itself"
         } else if target.has_subresource("replication").await? {
@@ -165,7 +177,7 @@ impl Checker {
 }
 
 #[async_trait::async_trait]
-impl DestinationCheck for Checker {
+impl DestinationCheck for DestinationChecker {
     async fn check(&self, source: &Bucket, destination: &Destination) -> Result<(), Rejection> {
         self.check_target(source, destination)
             .await

@@ -20,7 +20,7 @@ const RETRYABLE_ERROR_CODES: [&str; 7] = [
 ];
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Failure {
+pub(super) enum ReplicationFailure {
     /// The version stays pending. This includes wrong credentials and a missing bucket, so that
     /// replication resumes by itself once an operator has fixed them.
     Temporary(String),
@@ -30,7 +30,7 @@ pub(super) enum Failure {
     Superseded,
 }
 
-impl Failure {
+impl ReplicationFailure {
     /// The failure to report when the destination responds with `PreconditionFailed`. Replicas are
     /// sent without preconditions, so that response comes from another tenfour cluster that will
     /// never store this version.
@@ -42,7 +42,7 @@ impl Failure {
     }
 }
 
-impl From<RemoteError> for Failure {
+impl From<RemoteError> for ReplicationFailure {
     fn from(error: RemoteError) -> Self {
         match &error {
             RemoteError::Status { status: 412, .. } => Self::replica_rejected(),
@@ -58,7 +58,7 @@ impl From<RemoteError> for Failure {
     }
 }
 
-impl From<OpError> for Failure {
+impl From<OpError> for ReplicationFailure {
     fn from(error: OpError) -> Self {
         let reason = format!("failed to read the version: {error}");
         match error {
@@ -69,7 +69,7 @@ impl From<OpError> for Failure {
             // affect all encrypted versions until an operator fixes the cause.
             OpError::Key(
                 KeyError::Unavailable(_)
-                | KeyError::Denied(_)
+                | KeyError::DeniedByService(_)
                 | KeyError::NoMasterKey
                 | KeyError::WrongMasterKey(_),
             ) => Self::Temporary(reason),
@@ -79,19 +79,19 @@ impl From<OpError> for Failure {
     }
 }
 
-impl From<ReadError> for Failure {
+impl From<ReadError> for ReplicationFailure {
     fn from(error: ReadError) -> Self {
         OpError::Read(error).into()
     }
 }
 
-impl From<MetadataError> for Failure {
+impl From<MetadataError> for ReplicationFailure {
     fn from(error: MetadataError) -> Self {
         Self::Temporary(format!("failed to update the replication queue: {error}"))
     }
 }
 
-impl From<IndexRejection> for Failure {
+impl From<IndexRejection> for ReplicationFailure {
     fn from(rejection: IndexRejection) -> Self {
         match rejection {
             IndexRejection::NoSuchVersion | IndexRejection::PreconditionFailed => Self::Superseded,
@@ -107,11 +107,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn misconfigured_gateway_fails_no_encrypted_version() {
-        let is_permanent =
-            |error| matches!(Failure::from(OpError::Key(error)), Failure::Permanent(_));
+    fn key_errors_of_a_misconfigured_gateway_are_temporary() {
+        let is_permanent = |error| {
+            matches!(
+                ReplicationFailure::from(OpError::Key(error)),
+                ReplicationFailure::Permanent(_)
+            )
+        };
         assert!(!is_permanent(KeyError::WrongMasterKey("1".to_owned())));
-        assert!(!is_permanent(KeyError::Denied(String::new())));
+        assert!(!is_permanent(KeyError::DeniedByService(String::new())));
         assert!(is_permanent(KeyError::Damaged));
     }
 
@@ -124,7 +128,10 @@ mod tests {
                 code,
                 message,
             };
-            matches!(Failure::from(error), Failure::Permanent(_))
+            matches!(
+                ReplicationFailure::from(error),
+                ReplicationFailure::Permanent(_)
+            )
         };
         assert!(is_permanent(400, "InvalidStorageClass") && is_permanent(501, "NotImplemented"));
         assert!(is_permanent(412, "PreconditionFailed"));

@@ -1,15 +1,15 @@
 //! Processes one bucket's replication queue in one metadata group. Keys are sent concurrently, and
 //! the versions of each key in order.
 
-use super::destination::Target;
-use super::failure::Failure;
-use super::source::{Shared, Source};
+use super::destination::DestinationBucket;
+use super::failure::ReplicationFailure;
+use super::source::{SharedReplicationState, Source};
 use super::transfer::Transfer;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_metadata_client::MetadataError;
-use tenfour_metadata_client::api::index::IndexDone;
+use tenfour_metadata_client::api::index::IndexSuccess;
 use tenfour_metadata_client::api::index::replication::{
     QueueChange, ReplicationBacklog, TaskState, TaskView,
 };
@@ -25,20 +25,20 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Interval between reads of the queue while every queued key is already in flight.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between checks that the destination still has versioning enabled.
-const TARGET_TTL: Duration = Duration::from_secs(30);
+const DESTINATION_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// Minimum interval between updates of the error shown in the replication status. An error is also
 /// kept for at least this long before a success clears it.
-const ERROR_TTL: Duration = Duration::from_secs(10);
+const ERROR_UPDATE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The result of sending a key's versions.
-type KeyResult = Result<(), Failure>;
+type KeyResult = Result<(), ReplicationFailure>;
 
-pub(super) struct Lane {
+pub(super) struct QueueWorker {
     source: Source,
     group: MetaGroupId,
     backlog: ReplicationBacklog,
     /// The destination bucket, and the time at which its versioning status must be checked again.
-    target: Option<(Arc<Target>, Instant)>,
+    target: Option<(Arc<DestinationBucket>, Instant)>,
     transfers: JoinSet<KeyResult>,
     keys_in_flight: HashMap<task::Id, ObjectKey>,
     /// The last temporary failure, and its time.
@@ -46,9 +46,9 @@ pub(super) struct Lane {
     error_reported_at: Option<Instant>,
 }
 
-impl Lane {
+impl QueueWorker {
     pub(super) fn new(
-        shared: Arc<Shared>,
+        shared: Arc<SharedReplicationState>,
         group: MetaGroupId,
         bucket: BucketId,
         backlog: ReplicationBacklog,
@@ -101,7 +101,7 @@ impl Lane {
                 .change_replication_queue(self.group, config.version, bucket, change)
                 .await?
             {
-                Ok(IndexDone::Scanned { is_finished: true }) => {
+                Ok(IndexSuccess::Scanned { is_finished: true }) => {
                     (self.backlog.scan_id, self.backlog.scan_cursor) =
                         (replication.scan_id(), None);
                 }
@@ -186,11 +186,15 @@ impl Lane {
     }
 
     fn record_transfer_result(&mut self, result: Result<(task::Id, KeyResult), JoinError>) {
-        let (id, result) =
-            result.unwrap_or_else(|error| (error.id(), Err(Failure::Temporary(error.to_string()))));
+        let (id, result) = result.unwrap_or_else(|error| {
+            (
+                error.id(),
+                Err(ReplicationFailure::Temporary(error.to_string())),
+            )
+        });
         let key = self.keys_in_flight.remove(&id);
         match (result, key) {
-            (Err(Failure::Temporary(error)), Some(key)) => {
+            (Err(ReplicationFailure::Temporary(error)), Some(key)) => {
                 self.last_error = Some((format!("{error} (key {key:?})"), Instant::now()));
                 // Check the destination again before sending more, so that an outage does not cause
                 // a failed attempt for every key.
@@ -200,7 +204,7 @@ impl Lane {
                 // Clear only an old error, so that a key that keeps failing is still reported while
                 // other keys succeed.
                 self.last_error
-                    .take_if(|(_, failed_at)| failed_at.elapsed() > ERROR_TTL.scaled());
+                    .take_if(|(_, failed_at)| failed_at.elapsed() > ERROR_UPDATE_INTERVAL.scaled());
             }
             _ => {}
         }
@@ -208,7 +212,10 @@ impl Lane {
 
     /// Returns the destination, checking it again if the last check has expired. If it cannot
     /// receive replicas, records the error and returns `None`.
-    async fn open_target(&mut self, replication: &ReplicationConfig) -> Option<Arc<Target>> {
+    async fn open_target(
+        &mut self,
+        replication: &ReplicationConfig,
+    ) -> Option<Arc<DestinationBucket>> {
         if let Some((target, expiry)) = &self.target
             && target.destination == replication.destination
             && Instant::now() < *expiry
@@ -217,10 +224,13 @@ impl Lane {
         }
         let (shared, destination) = (&self.source.shared, &replication.destination);
         let (keys, config) = (shared.host.keys(), shared.host.config());
-        match Target::open(&shared.clients, &keys, &config, destination).await {
+        match DestinationBucket::open(&shared.clients, &keys, &config, destination).await {
             Ok(target) => {
                 let target = Arc::new(target);
-                self.target = Some((target.clone(), Instant::now() + TARGET_TTL.scaled()));
+                self.target = Some((
+                    target.clone(),
+                    Instant::now() + DESTINATION_CHECK_INTERVAL.scaled(),
+                ));
                 Some(target)
             }
             Err(error) => {
@@ -231,14 +241,15 @@ impl Lane {
     }
 
     /// Stores the last error in the bucket's backlog in the metadata group, so that the replication
-    /// status shows it. Does so at most once per `ERROR_TTL`.
+    /// status shows it. Does so at most once per `ERROR_UPDATE_INTERVAL`.
     async fn report_error(&mut self) -> Result<(), MetadataError> {
         let error = self
             .last_error
             .as_ref()
             .map_or("", |(error, _)| error)
             .to_owned();
-        let is_recent = |reported_at: Instant| reported_at.elapsed() < ERROR_TTL.scaled();
+        let is_recent =
+            |reported_at: Instant| reported_at.elapsed() < ERROR_UPDATE_INTERVAL.scaled();
         if error == self.backlog.error || self.error_reported_at.is_some_and(is_recent) {
             return Ok(());
         }
@@ -265,7 +276,7 @@ impl Lane {
 /// newer version overtakes it.
 async fn send_key(
     source: Source,
-    target: Arc<Target>,
+    target: Arc<DestinationBucket>,
     config: Arc<ReplicationConfig>,
     task_views: Vec<TaskView>,
 ) -> KeyResult {
@@ -274,7 +285,7 @@ async fn send_key(
             source: &source,
             target: &target,
             config: &config,
-            view: task_view,
+            task_view,
         };
         if let Err(failure) = Box::pin(transfer.run()).await {
             sleep(RETRY_DELAY.scaled()).await;

@@ -1,7 +1,7 @@
 //! This cluster's side of replication: reading a bucket's versions, and changing its queue.
 
-use super::failure::Failure;
-use crate::remotes::Clients;
+use super::failure::ReplicationFailure;
+use crate::remotes::RemoteClientCache;
 use parking_lot::Mutex;
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -20,10 +20,10 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 const TRANSFERS_MAX: usize = 256;
 /// Memory budget, in MiB, for the bodies that a gateway is sending, so that a slow destination
 /// cannot tie up the memory that clients' reads need.
-const SENDING_MIB_MAX: u32 = 96;
-/// The most that one body is charged against `SENDING_MIB_MAX`: a read holds only a few stripes in
+const SEND_BUDGET_MIB: u32 = 96;
+/// The most that one body is charged against `SEND_BUDGET_MIB`: a read holds only a few stripes in
 /// memory, however large the body is.
-const BODY_MIB_MAX: u32 = 24;
+const BODY_CHARGE_MIB_MAX: u32 = 24;
 
 /// What replication needs from the gateway in which it runs.
 #[async_trait::async_trait]
@@ -35,22 +35,22 @@ pub trait Host: Backend {
 }
 
 /// What all lanes of a gateway share.
-pub(super) struct Shared {
+pub(super) struct SharedReplicationState {
     pub(super) host: Arc<dyn Host>,
-    pub(super) clients: Clients,
-    pub(super) transfers: Semaphore,
+    pub(super) clients: RemoteClientCache,
+    pub(super) transfer_permits: Semaphore,
     pub(super) locked_keys: Mutex<HashSet<(BucketId, ObjectKey)>>,
-    sending_mib: Semaphore,
+    send_budget_permits: Semaphore,
 }
 
-impl Shared {
+impl SharedReplicationState {
     pub(super) fn new(host: Arc<dyn Host>) -> Self {
         Self {
             host,
-            clients: Clients::default(),
-            transfers: Semaphore::new(TRANSFERS_MAX),
+            clients: RemoteClientCache::default(),
+            transfer_permits: Semaphore::new(TRANSFERS_MAX),
             locked_keys: Mutex::default(),
-            sending_mib: Semaphore::new(SENDING_MIB_MAX as usize),
+            send_budget_permits: Semaphore::new(SEND_BUDGET_MIB as usize),
         }
     }
 }
@@ -59,7 +59,7 @@ impl Shared {
 /// policies.
 #[derive(Clone)]
 pub(super) struct Source {
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<SharedReplicationState>,
     pub(super) bucket: BucketId,
 }
 
@@ -85,7 +85,11 @@ impl Source {
     }
 
     /// Whether `key` has a version or delete marker with the id that clients see as `id`.
-    pub(super) async fn has_version(&self, key: &ObjectKey, id: &str) -> Result<bool, Failure> {
+    pub(super) async fn has_version(
+        &self,
+        key: &ObjectKey,
+        id: &str,
+    ) -> Result<bool, ReplicationFailure> {
         let Ok(version) = id.parse::<VersionRef>() else {
             return Ok(false);
         };
@@ -107,9 +111,9 @@ impl Source {
         task: &Task,
         offset: u64,
         size: u64,
-    ) -> Result<(OpenObject, Option<SemaphorePermit<'_>>), Failure> {
-        let mib = size.div_ceil(1 << 20).min(BODY_MIB_MAX.into()) as u32;
-        let permit = self.shared.sending_mib.acquire_many(mib).await.ok();
+    ) -> Result<(OpenObject, Option<SemaphorePermit<'_>>), ReplicationFailure> {
+        let mib = size.div_ceil(1 << 20).min(BODY_CHARGE_MIB_MAX.into()) as u32;
+        let permit = self.shared.send_budget_permits.acquire_many(mib).await.ok();
         let mut object = self
             .open(task, ReadRange::From(offset, Some(offset + size)))
             .await?;
@@ -141,7 +145,7 @@ impl Source {
             let group = GroupSelector::ForKey(&task.key);
             let response = self.host().query(self, group, &build_query).await?;
             let IndexResponse::ObjectParts(page) = response else {
-                return Err(OpError::unexpected("ObjectParts"));
+                return Err(OpError::unexpected_response("ObjectParts"));
             };
             let page = page.ok_or(OpError::NoSuchKey)?;
             parts.extend(page.parts);
@@ -151,7 +155,11 @@ impl Source {
         }
     }
 
-    pub(super) async fn change_task(&self, task: &Task, change: TaskChange) -> Result<(), Failure> {
+    pub(super) async fn change_task(
+        &self,
+        task: &Task,
+        change: TaskChange,
+    ) -> Result<(), ReplicationFailure> {
         let metadata = self.host().metadata();
         let group = metadata.group_of(self.bucket, &task.key);
         let change = QueueChange::Task {
@@ -159,9 +167,9 @@ impl Source {
             version: task.version,
             change,
         };
-        let config = metadata.config().version;
+        let config_version = metadata.config().version;
         metadata
-            .change_replication_queue(group, config, self.bucket, change)
+            .change_replication_queue(group, config_version, self.bucket, change)
             .await??;
         Ok(())
     }

@@ -11,15 +11,15 @@
 use super::adoption;
 use super::attributes::{self, active_retention};
 use super::claim::{Claim, KeyLock};
-use super::destination::{Lookup, Target, VERSION_ID_HEADER};
-use super::failure::Failure;
+use super::destination::{DestinationBucket, VERSION_ID_HEADER, VersionLookup};
+use super::failure::ReplicationFailure;
 use super::source::Source;
 use super::upload::Upload;
 use crate::client::{ListedVersion, Method, ObjectHead};
 use std::sync::Arc;
 use tenfour_metadata_client::api::index::replication::{TaskChange, TaskView};
 use tenfour_ops::attributes::join;
-use tenfour_ops::encryption::request_headers::{CONTEXT_HEADER, KEY_ID_HEADER, METHOD_HEADER};
+use tenfour_ops::encryption::request_headers::{CONTEXT_HEADER, KEY_ID_HEADER, SSE_METHOD_HEADER};
 use tenfour_ops::encryption::response_headers::context_header;
 use tenfour_ops::headers::{USER_METADATA_PREFIX, is_stored};
 use tenfour_ops::identity::VersionIdentity;
@@ -32,7 +32,7 @@ const NULL_VERSION_ID: &str = "null";
 
 /// The local version that a task replicates.
 enum Original {
-    Marker {
+    DeleteMarker {
         modified_ms: u64,
     },
     Object {
@@ -44,23 +44,23 @@ enum Original {
 
 pub(super) struct Transfer<'a> {
     pub(super) source: &'a Source,
-    pub(super) target: &'a Target,
+    pub(super) target: &'a DestinationBucket,
     pub(super) config: &'a ReplicationConfig,
-    pub(super) view: &'a TaskView,
+    pub(super) task_view: &'a TaskView,
 }
 
 impl Transfer<'_> {
     /// Sends the version, and records the outcome in the queue. Succeeds if this revision of the
     /// task was completed, cancelled or marked as failed, so that the key's next version may be
     /// sent.
-    pub(super) async fn run(&self) -> Result<(), Failure> {
-        let _permit = self.source.shared.transfers.acquire().await;
-        let _key_lock = KeyLock::acquire(self.source, &self.view.task)?;
-        let (task, revision) = (&self.view.task, self.view.task.revision);
+    pub(super) async fn run(&self) -> Result<(), ReplicationFailure> {
+        let _permit = self.source.shared.transfer_permits.acquire().await;
+        let _key_lock = KeyLock::acquire(self.source, &self.task_view.task)?;
+        let (task, revision) = (&self.task_view.task, self.task_view.task.revision);
         // No rule covers the key any more: the task was queued under an earlier configuration, or
         // by a change of the attributes of a version replicated under one. Cancel it, so that the
         // version does not reach a destination that was never meant to have it.
-        if !self.config.covers_key(self.key()) {
+        if !self.config.key_matches_any_prefix(self.key()) {
             let change = TaskChange::Cancel { revision };
             return self.source.change_task(task, change).await;
         }
@@ -70,36 +70,36 @@ impl Transfer<'_> {
                 replica_id: replica_id.filter(|_| !self.target.keeps_identity()),
                 now_ms: now_ms(),
             },
-            Err(Failure::Permanent(error)) => TaskChange::Fail { revision, error },
+            Err(ReplicationFailure::Permanent(error)) => TaskChange::Fail { revision, error },
             Err(failure) => return Err(failure),
         };
         self.source.change_task(task, change).await
     }
 
     fn key(&self) -> &str {
-        self.view.task.key.as_str()
+        self.task_view.task.key.as_str()
     }
 
     /// Creates or updates the replica. Returns its version id, or `None` if the destination has no
     /// version for this delete marker.
-    async fn replicate(&self) -> Result<Option<String>, Failure> {
-        let (task, original) = (&self.view.task, self.read_original().await?);
+    async fn replicate(&self) -> Result<Option<String>, ReplicationFailure> {
+        let (task, original) = (&self.task_view.task, self.read_original().await?);
         if self.target.renames_key(self.key()) {
-            return Err(Failure::Permanent(
+            return Err(ReplicationFailure::Permanent(
                 "the destination would store the version under a different key".to_owned(),
             ));
         }
-        let known_id = if self.target.keeps_identity() {
-            Some(self.id_at_tenfour(&original).await?)
-        } else if let Some(id) = &self.view.replica_id {
+        let known_replica_id = if self.target.keeps_identity() {
+            Some(self.replica_id_at_tenfour(&original).await?)
+        } else if let Some(id) = &self.task_view.replica_id {
             Some(id.clone())
         } else {
             self.id_at_import_source(&original).await?
         };
-        if let Some(id) = &known_id
-            && self.update_existing(id, &original).await?
+        if let Some(id) = &known_replica_id
+            && self.update_replica_if_exists(id, &original).await?
         {
-            return Ok(known_id);
+            return Ok(known_replica_id);
         }
         Claim::check_available(self.source, task)?;
         let mut previous_id = None;
@@ -113,8 +113,8 @@ impl Transfer<'_> {
                 return match original {
                     // Skip the delete marker: behind a newer version it would have no effect on
                     // reads, but sent now it would hide that version.
-                    Original::Marker { .. } => Ok(None),
-                    Original::Object { .. } => Err(Failure::Permanent(
+                    Original::DeleteMarker { .. } => Ok(None),
+                    Original::Object { .. } => Err(ReplicationFailure::Permanent(
                         "the destination already has a newer version of the key, which this one \
                          would replace as the current version"
                             .to_owned(),
@@ -124,24 +124,26 @@ impl Transfer<'_> {
             if let (Some(attempt), Some(newest)) = (&task.attempt, &newest_version)
                 && attempt.previous_id.as_ref() != Some(&newest.version_id)
                 && self.is_replica(newest, &original).await?
-                && self.update_existing(&newest.version_id, &original).await?
+                && self
+                    .update_replica_if_exists(&newest.version_id, &original)
+                    .await?
             {
                 return Ok(Some(newest.version_id.clone()));
             }
             previous_id = newest_version.map(|newest| newest.version_id);
         }
-        let result = self.create(&original, previous_id).await;
+        let result = self.create_replica(&original, previous_id).await;
         // A tenfour destination also responds with `PreconditionFailed` if an earlier attempt
         // stored the replica after our lookup, so look it up again.
-        if result == Err(Failure::replica_rejected())
-            && let Some(id) = &known_id
-            && self.update_existing(id, &original).await?
+        if result == Err(ReplicationFailure::replica_rejected())
+            && let Some(id) = &known_replica_id
+            && self.update_replica_if_exists(id, &original).await?
         {
-            return Ok(known_id);
+            return Ok(known_replica_id);
         }
         let new_id = result?;
         let replica_id = match new_id {
-            _ if self.target.keeps_identity() => known_id,
+            _ if self.target.keeps_identity() => known_replica_id,
             Some(id) if id != NULL_VERSION_ID => Some(id),
             _ => self.id_of_unversioned_write(&original).await?,
         };
@@ -150,7 +152,7 @@ impl Transfer<'_> {
         if let (Original::Object { manifest, .. }, Some(id)) = (&original, &replica_id)
             && manifest.checksums.is_empty()
         {
-            self.update_existing(id, &original).await?;
+            self.update_replica_if_exists(id, &original).await?;
         }
         Ok(replica_id)
     }
@@ -161,12 +163,12 @@ impl Transfer<'_> {
     async fn id_of_unversioned_write(
         &self,
         original: &Original,
-    ) -> Result<Option<String>, Failure> {
+    ) -> Result<Option<String>, ReplicationFailure> {
         self.target.check_versioning().await?;
         // MinIO returns no id in two cases although versioning is enabled: it adds no delete marker
         // to a key without a current version, and it stores a key that ends with a slash only as a
         // null version.
-        if matches!(original, Original::Marker { .. }) {
+        if matches!(original, Original::DeleteMarker { .. }) {
             return Ok(None);
         }
         let response = self.target.request(Method::HEAD, self.key()).send().await?;
@@ -180,30 +182,36 @@ impl Transfer<'_> {
     /// is normally the plain S3 id, which also matches if the version was imported from that
     /// cluster. But the destination's `null` version may be a different version. Unless its ETag
     /// matches, use the long form of the id, which includes the version's sort position.
-    async fn id_at_tenfour(&self, original: &Original) -> Result<String, Failure> {
-        let id = self.view.task.version;
+    async fn replica_id_at_tenfour(
+        &self,
+        original: &Original,
+    ) -> Result<String, ReplicationFailure> {
+        let id = self.task_view.task.version;
         Ok(if self.has_unambiguous_id(original).await? {
             id.to_string()
         } else {
-            id.to_marker()
+            id.to_listing_marker()
         })
     }
 
     /// Returns the id that this version has at the destination if it was imported from there.
-    async fn id_at_import_source(&self, original: &Original) -> Result<Option<String>, Failure> {
-        let id = self.view.task.version;
+    async fn id_at_import_source(
+        &self,
+        original: &Original,
+    ) -> Result<Option<String>, ReplicationFailure> {
+        let id = self.task_view.task.version;
         let has_id = id.foreign.is_some() && self.has_unambiguous_id(original).await?;
         Ok(has_id.then(|| id.to_string()))
     }
 
     /// Whether the version's plain id cannot name another version at the destination.
-    async fn has_unambiguous_id(&self, original: &Original) -> Result<bool, Failure> {
-        if !self.view.task.version.is_null() {
+    async fn has_unambiguous_id(&self, original: &Original) -> Result<bool, ReplicationFailure> {
+        if !self.task_view.task.version.is_null() {
             return Ok(true);
         }
         let lookup = self.target.look_up(self.key(), NULL_VERSION_ID).await?;
         Ok(match (lookup, original) {
-            (Lookup::Object(response), Original::Object { manifest, .. }) => {
+            (VersionLookup::Object(response), Original::Object { manifest, .. }) => {
                 ObjectHead::parse(&response)?.etag == Some(manifest.etag)
             }
             _ => false,
@@ -216,10 +224,10 @@ impl Transfer<'_> {
         &self,
         newest_version: Option<&ListedVersion>,
         original: &Original,
-    ) -> Result<bool, Failure> {
-        let task = &self.view.task;
+    ) -> Result<bool, ReplicationFailure> {
+        let task = &self.task_view.task;
         let modified_ms = match original {
-            Original::Marker { modified_ms } => *modified_ms,
+            Original::DeleteMarker { modified_ms } => *modified_ms,
             Original::Object { manifest, .. } => manifest.modified_ms,
         };
         match newest_version {
@@ -235,24 +243,28 @@ impl Transfer<'_> {
         &self,
         candidate: &ListedVersion,
         original: &Original,
-    ) -> Result<bool, Failure> {
+    ) -> Result<bool, ReplicationFailure> {
         let Original::Object { manifest, .. } = original else {
             return Ok(candidate.is_marker);
         };
-        let task = &self.view.task;
+        let task = &self.task_view.task;
         adoption::is_replica(self.source, self.target, task, manifest, candidate).await
     }
 
-    async fn read_original(&self) -> Result<Original, Failure> {
-        let object = match self.source.open(&self.view.task, ReadRange::Head).await {
+    async fn read_original(&self) -> Result<Original, ReplicationFailure> {
+        let object = match self
+            .source
+            .open(&self.task_view.task, ReadRange::Head)
+            .await
+        {
             Err(ReadError::DeleteMarker { modified_ms, .. }) => {
-                return Ok(Original::Marker { modified_ms });
+                return Ok(Original::DeleteMarker { modified_ms });
             }
             result => result?,
         };
         let encryption = object.attributes.encryption.as_deref();
         if encryption.is_some_and(|encryption| encryption.kind == EncryptionKind::Customer) {
-            return Err(Failure::Permanent(
+            return Err(ReplicationFailure::Permanent(
                 "the version is encrypted with a client's key (SSE-C), which the cluster does not \
                  have"
                     .to_owned(),
@@ -266,12 +278,16 @@ impl Transfer<'_> {
     }
 
     /// Updates the attributes of the replica `id`. Returns false if there is no such replica.
-    async fn update_existing(&self, id: &str, original: &Original) -> Result<bool, Failure> {
+    async fn update_replica_if_exists(
+        &self,
+        id: &str,
+        original: &Original,
+    ) -> Result<bool, ReplicationFailure> {
         match (self.target.look_up(self.key(), id).await?, original) {
-            (Lookup::Missing, _) => return Ok(false),
-            (Lookup::Marker, Original::Marker { .. }) => return Ok(true),
+            (VersionLookup::Missing, _) => return Ok(false),
+            (VersionLookup::DeleteMarker, Original::DeleteMarker { .. }) => return Ok(true),
             (
-                Lookup::Object(response),
+                VersionLookup::Object(response),
                 Original::Object {
                     manifest,
                     attributes,
@@ -287,25 +303,25 @@ impl Transfer<'_> {
             }
             _ => {}
         }
-        Err(id_conflict())
+        Err(id_conflict_failure())
     }
 
     /// Whether the destination already has the replica of a newer version of the key. This matters
     /// for stores other than tenfour, which order versions by arrival.
-    async fn has_newer_replica(&self) -> Result<bool, Failure> {
-        let Some(newer_id) = &self.view.newer_replica_id else {
+    async fn has_newer_replica(&self) -> Result<bool, ReplicationFailure> {
+        let Some(newer_id) = &self.task_view.newer_replica_id else {
             return Ok(false);
         };
         let lookup = self.target.look_up(self.key(), newer_id).await?;
-        Ok(!matches!(lookup, Lookup::Missing))
+        Ok(!matches!(lookup, VersionLookup::Missing))
     }
 
     /// Creates the replica, and returns the version id that the destination responded with.
-    async fn create(
+    async fn create_replica(
         &self,
         original: &Original,
         previous_id: Option<String>,
-    ) -> Result<Option<String>, Failure> {
+    ) -> Result<Option<String>, ReplicationFailure> {
         let is_multipart = matches!(
             original,
             Original::Object {
@@ -316,7 +332,7 @@ impl Transfer<'_> {
         if self.target.keeps_identity() && !is_multipart {
             return self.send(original, None).await;
         }
-        let claim = Claim::acquire(self.source, &self.view.task, previous_id).await?;
+        let claim = Claim::acquire(self.source, &self.task_view.task, previous_id).await?;
         tokio::select! {
             result = self.send(original, is_multipart.then_some(&claim)) => result,
             failure = claim.keep() => Err(failure),
@@ -327,7 +343,7 @@ impl Transfer<'_> {
         &self,
         original: &Original,
         multipart_claim: Option<&Claim<'_>>,
-    ) -> Result<Option<String>, Failure> {
+    ) -> Result<Option<String>, ReplicationFailure> {
         let headers = self.headers(original);
         let Original::Object { manifest, .. } = original else {
             let request = self.target.request(Method::DELETE, self.key());
@@ -340,7 +356,7 @@ impl Transfer<'_> {
         let upload = Upload {
             source: self.source,
             target: self.target,
-            task: &self.view.task,
+            task: &self.task_view.task,
             manifest,
             headers,
         };
@@ -353,7 +369,7 @@ impl Transfer<'_> {
     /// Returns the headers of the request that creates the replica.
     fn headers(&self, original: &Original) -> Vec<(String, String)> {
         let (mut headers, modified_ms, etag) = match original {
-            Original::Marker { modified_ms } => (Vec::new(), *modified_ms, None),
+            Original::DeleteMarker { modified_ms } => (Vec::new(), *modified_ms, None),
             Original::Object {
                 manifest,
                 attributes,
@@ -366,7 +382,7 @@ impl Transfer<'_> {
         };
         if self.target.keeps_identity() {
             let identity = VersionIdentity {
-                id: self.view.task.version,
+                id: self.task_view.task.version,
                 modified_ms,
                 etag,
                 ..VersionIdentity::default()
@@ -384,12 +400,12 @@ impl Transfer<'_> {
     ) -> Vec<(String, String)> {
         let rule = self.config.rule_for(self.key(), attributes);
         // S3 accepts Object Lock headers only in a request that has a checksum.
-        let can_lock = !manifest.checksums.is_empty();
+        let can_send_lock_headers = !manifest.checksums.is_empty();
         let storage_class = rule.and_then(|rule| rule.storage_class.as_ref());
         let sent_attributes = Attributes {
             tags: attributes.tags.clone(),
-            retention: active_retention(attributes).filter(|_| can_lock),
-            legal_hold: attributes.legal_hold && can_lock,
+            retention: active_retention(attributes).filter(|_| can_send_lock_headers),
+            legal_hold: attributes.legal_hold && can_send_lock_headers,
             storage_class: storage_class.or(attributes.storage_class.as_ref()).cloned(),
             ..Attributes::default()
         };
@@ -400,24 +416,27 @@ impl Transfer<'_> {
                 *value = encoded_words::encode(value).into_owned();
             }
         }
-        let mut add = |name: &str, value: &str| headers.push((name.to_owned(), value.to_owned()));
+        let mut add_header =
+            |name: &str, value: &str| headers.push((name.to_owned(), value.to_owned()));
         match attributes.encryption.as_deref() {
             Some(encryption) if encryption.kind == EncryptionKind::Kms => {
-                add(METHOD_HEADER, "aws:kms");
+                add_header(SSE_METHOD_HEADER, "aws:kms");
                 if let Some(key_id) = rule.and_then(|rule| rule.kms_key_id.as_deref()) {
-                    add(KEY_ID_HEADER, key_id);
+                    add_header(KEY_ID_HEADER, key_id);
                 }
                 if let Some((_, context)) = context_header(encryption) {
-                    add(CONTEXT_HEADER, &context);
+                    add_header(CONTEXT_HEADER, &context);
                 }
             }
-            Some(_) => add(METHOD_HEADER, "AES256"),
+            Some(_) => add_header(SSE_METHOD_HEADER, "AES256"),
             None => {}
         }
         headers
     }
 }
 
-fn id_conflict() -> Failure {
-    Failure::Permanent("the destination has a different version with the same id".to_owned())
+fn id_conflict_failure() -> ReplicationFailure {
+    ReplicationFailure::Permanent(
+        "the destination has a different version with the same id".to_owned(),
+    )
 }

@@ -2,8 +2,8 @@
 //! preserves its ETag and checksum.
 
 use super::claim::Claim;
-use super::destination::{Target, VERSION_ID_HEADER};
-use super::failure::Failure;
+use super::destination::{DestinationBucket, VERSION_ID_HEADER};
+use super::failure::ReplicationFailure;
 use super::source::Source;
 use crate::client::{Method, RemoteError, Request, Response};
 use base64::Engine as _;
@@ -16,7 +16,7 @@ use tenfour_metadata_client::api::Part;
 use tenfour_metadata_client::api::index::replication::Task;
 use tenfour_ops::checksum;
 use tenfour_ops::transfer::ReadError;
-use tenfour_types::xml::{element_text, has_root};
+use tenfour_types::xml::{element_text, has_complete_root};
 use tenfour_types::{Checksum, Manifest, Scaled as _};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -31,7 +31,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(super) struct Upload<'a> {
     pub(super) source: &'a Source,
-    pub(super) target: &'a Target,
+    pub(super) target: &'a DestinationBucket,
     pub(super) task: &'a Task,
     pub(super) manifest: &'a Manifest,
     /// The headers that describe the new object.
@@ -46,9 +46,9 @@ struct BodyProgress {
 
 impl Upload<'_> {
     /// Sends the version with one PUT. Returns the version id that the destination responded with.
-    pub(super) async fn put(&self) -> Result<Option<String>, Failure> {
+    pub(super) async fn put(&self) -> Result<Option<String>, ReplicationFailure> {
         let request = with_checksum(
-            self.create_object_request(Method::PUT),
+            self.request_with_object_headers(Method::PUT),
             self.manifest.checksums.first(),
         );
         let response = self.send_range(request, 0, self.manifest.size).await?;
@@ -57,14 +57,17 @@ impl Upload<'_> {
 
     /// Sends the version as a multipart upload, after aborting any upload left by an earlier
     /// attempt. Returns the version id that the destination responded with.
-    pub(super) async fn put_parts(&self, claim: &Claim<'_>) -> Result<Option<String>, Failure> {
+    pub(super) async fn put_parts(
+        &self,
+        claim: &Claim<'_>,
+    ) -> Result<Option<String>, ReplicationFailure> {
         let attempt = self.task.attempt.as_ref();
         if let Some(old_upload_id) = attempt.and_then(|attempt| attempt.upload_id.as_deref()) {
             self.abort(old_upload_id).await;
         }
         let parts = self.source.parts(self.task, self.manifest).await?;
         let mut request = self
-            .create_object_request(Method::POST)
+            .request_with_object_headers(Method::POST)
             .query("uploads", "");
         if let Some(Checksum { kind, parts, .. }) = self.manifest.checksums.first() {
             let checksum_type = if parts.is_some() {
@@ -96,7 +99,11 @@ impl Upload<'_> {
         result
     }
 
-    async fn send_parts(&self, upload_id: &str, parts: &[Part]) -> Result<Option<String>, Failure> {
+    async fn send_parts(
+        &self,
+        upload_id: &str,
+        parts: &[Part],
+    ) -> Result<Option<String>, ReplicationFailure> {
         let (mut uploads, mut offset) = (Vec::new(), 0);
         for part in parts {
             uploads.push(self.send_part(upload_id, part, offset).boxed());
@@ -122,12 +129,12 @@ impl Upload<'_> {
         let version_id = response.header(VERSION_ID_HEADER).map(str::to_owned);
         // CompleteMultipartUpload can report an error in the body of a 200 response.
         let response_xml = response.text().await?;
-        if !has_root(&response_xml, "CompleteMultipartUploadResult") {
+        if !has_complete_root(&response_xml, "CompleteMultipartUploadResult") {
             let code = element_text(&response_xml, "Code").unwrap_or_default();
             if code == "PreconditionFailed" {
-                return Err(Failure::replica_rejected());
+                return Err(ReplicationFailure::replica_rejected());
             }
-            return Err(Failure::Temporary(format!(
+            return Err(ReplicationFailure::Temporary(format!(
                 "the remote failed to complete a multipart upload: {code:?}"
             )));
         }
@@ -140,7 +147,7 @@ impl Upload<'_> {
         upload_id: &str,
         part: &Part,
         offset: u64,
-    ) -> Result<String, Failure> {
+    ) -> Result<String, ReplicationFailure> {
         let kind = self
             .manifest
             .checksums
@@ -160,7 +167,7 @@ impl Upload<'_> {
                 .send_range(with_checksum(request, checksum), offset, part.size)
                 .await
             {
-                Err(Failure::Temporary(_)) if attempt < PART_ATTEMPTS_MAX => {}
+                Err(ReplicationFailure::Temporary(_)) if attempt < PART_ATTEMPTS_MAX => {}
                 result => break result?,
             }
             sleep(FIRST_BACKOFF.scaled() * (1 << (attempt - 1))).await;
@@ -192,7 +199,7 @@ impl Upload<'_> {
         self.target.request(method, self.task.key.as_str())
     }
 
-    fn create_object_request(&self, method: Method) -> Request<'_> {
+    fn request_with_object_headers(&self, method: Method) -> Request<'_> {
         let headers = self.headers.iter();
         headers.fold(self.request(method), |request, (name, value)| {
             request.header(name, value)
@@ -205,7 +212,7 @@ impl Upload<'_> {
         request: Request<'_>,
         offset: u64,
         size: u64,
-    ) -> Result<Response, Failure> {
+    ) -> Result<Response, ReplicationFailure> {
         if size == 0 {
             return Ok(request.send().await?);
         }
@@ -236,7 +243,7 @@ impl Upload<'_> {
             () = wait_for_stall => Err(RemoteError::Unreachable("the upload made no progress for 120 s".to_owned())),
         };
         let read_error = progress.lock().read_error.take();
-        result.map_err(|error| read_error.map_or_else(|| error.into(), Failure::from))
+        result.map_err(|error| read_error.map_or_else(|| error.into(), ReplicationFailure::from))
     }
 }
 

@@ -5,7 +5,7 @@
 //! the items' results, in the same order, before its final reply.
 //!
 //! A gateway closes the connection when it receives an unknown message type. To detect batch
-//! support, a client therefore first sends a HEAD with [`PROBE_RESOURCE`] as the bucket name, which
+//! support, a client therefore first sends a HEAD with [`PROBE_BUCKET_NAME`] as the bucket name, which
 //! an older gateway rejects with `InvalidBucketName`.
 
 pub use super::request::{ReadItem, WriteItem};
@@ -23,7 +23,7 @@ pub const ITEM_BYTES_PER_MESSAGE_MAX: usize = FRAME_BODY_BYTES_MAX - 32;
 /// Maximum total size of the objects of one `PutMany` request, bytes.
 pub const PUT_MANY_BYTES_MAX: usize = 1 << 20;
 /// The bucket field of the request that asks whether a gateway supports batches.
-pub const PROBE_RESOURCE: &str = "?batches";
+pub const PROBE_BUCKET_NAME: &str = "?batches";
 /// The error code of an item that does not fit in the rest of the client's buffer.
 pub const BUFFER_TOO_SMALL: &str = "BufferTooSmall";
 
@@ -85,6 +85,6 @@ mod tests {
 
     #[test]
     fn probe_is_not_a_valid_bucket_name() {
-        assert!(BucketName::new(PROBE_RESOURCE).is_err());
+        assert!(BucketName::new(PROBE_BUCKET_NAME).is_err());
     }
 }

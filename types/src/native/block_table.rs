@@ -12,7 +12,7 @@ use std::ops::Range;
 const BLAKE3_ENTRY_BYTES: usize = 16;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum TableKind {
+pub enum BlockChecksumKind {
     /// A block's entry is the state of a running CRC-64/NVME at the end of that block, XORed with
     /// the seed. The initial state is the seed. Consecutive blocks are therefore checked in one
     /// pass, with only two entries: the one before the first block, and that of the last block.
@@ -21,7 +21,7 @@ pub enum TableKind {
     Blake3,
 }
 
-impl TableKind {
+impl BlockChecksumKind {
     fn block_bytes(self) -> usize {
         match self {
             Self::Crc64 => 1 << 10,
@@ -65,8 +65,8 @@ fn blake3_entry(seed: u64, index: usize, block: &[u8]) -> [u8; BLAKE3_ENTRY_BYTE
     entry
 }
 
-pub struct BlockTable<B> {
-    pub kind: TableKind,
+pub struct BlockChecksumTable<B> {
+    pub kind: BlockChecksumKind,
     pub seed: u64,
     /// Size of the object in bytes.
     pub size: usize,
@@ -93,41 +93,42 @@ impl CrcCheck {
     }
 }
 
-impl<B: AsRef<[u8]>> BlockTable<B> {
+impl<B: AsRef<[u8]>> BlockChecksumTable<B> {
     /// Extends a byte range within the object to block boundaries.
-    pub fn covering_blocks(&self, range: Range<usize>) -> Range<usize> {
+    pub fn align_to_blocks(&self, range: Range<usize>) -> Range<usize> {
         let block_bytes = self.kind.block_bytes();
         let end = range.end.next_multiple_of(block_bytes).min(self.size);
         range.start / block_bytes * block_bytes..end
     }
 
-    /// Starts a check of `blocks`, a block-aligned byte range. Returns `None` unless this is a CRC
+    /// Starts a check of `byte_range`, a block-aligned byte range. Returns `None` unless this is a CRC
     /// table that covers the range.
-    pub fn start_crc_check(&self, blocks: Range<usize>) -> Option<CrcCheck> {
-        if self.kind != TableKind::Crc64 {
+    pub fn start_crc_check(&self, byte_range: Range<usize>) -> Option<CrcCheck> {
+        if self.kind != BlockChecksumKind::Crc64 {
             return None;
         }
         let (entries, _) = self.entries.as_ref().as_chunks();
-        let state_at = |offset: usize| match offset.div_ceil(TableKind::Crc64.block_bytes()) {
+        let state_at = |offset: usize| match offset.div_ceil(BlockChecksumKind::Crc64.block_bytes())
+        {
             0 => Some(self.seed),
             block_count => Some(u64::from_le_bytes(*entries.get(block_count - 1)?) ^ self.seed),
         };
         Some(CrcCheck {
-            crc: Digest::new_with_init_state(CrcAlgorithm::Crc64Nvme, state_at(blocks.start)?),
-            expected_state: state_at(blocks.end)?,
+            crc: Digest::new_with_init_state(CrcAlgorithm::Crc64Nvme, state_at(byte_range.start)?),
+            expected_state: state_at(byte_range.end)?,
         })
     }
 
     /// Whether `data` matches the object's bytes at `offset`. `data` must consist of whole blocks.
     pub fn verify(&self, offset: usize, data: &[u8]) -> bool {
         match self.kind {
-            TableKind::Crc64 => self
+            BlockChecksumKind::Crc64 => self
                 .start_crc_check(offset..offset + data.len())
                 .is_some_and(|mut check| {
                     check.update(data);
                     check.matches()
                 }),
-            TableKind::Blake3 => {
+            BlockChecksumKind::Blake3 => {
                 let (entries, _) = self.entries.as_ref().as_chunks();
                 let block_bytes = self.kind.block_bytes();
                 (offset / block_bytes..)
@@ -150,18 +151,18 @@ mod tests {
         fn only_the_loaded_bytes_verify(
             data in prop::collection::vec(any::<u8>(), 1..20_000),
             random_indexes: [prop::sample::Index; 3],
-            kind in prop_oneof![Just(TableKind::Crc64), Just(TableKind::Blake3)],
+            kind in prop_oneof![Just(BlockChecksumKind::Crc64), Just(BlockChecksumKind::Blake3)],
             seed: u64,
         ) {
             let mut entries = vec![0; kind.table_bytes(data.len())];
             kind.fill_table(seed, &data, &mut entries);
-            let table = BlockTable { kind, seed, size: data.len(), entries };
+            let table = BlockChecksumTable { kind, seed, size: data.len(), entries };
             let (first, second) = (random_indexes[0].index(data.len()), random_indexes[1].index(data.len()));
-            let blocks = table.covering_blocks(first.min(second)..first.max(second) + 1);
+            let blocks = table.align_to_blocks(first.min(second)..first.max(second) + 1);
             let mut received_bytes = data[blocks.clone()].to_vec();
             prop_assert!(table.verify(blocks.start, &received_bytes));
 
-            let other_seed_table = BlockTable { seed: !seed, entries: &table.entries, kind, size: data.len() };
+            let other_seed_table = BlockChecksumTable { seed: !seed, entries: &table.entries, kind, size: data.len() };
             prop_assert!(!other_seed_table.verify(blocks.start, &received_bytes));
             received_bytes[random_indexes[2].index(blocks.len())] ^= 1;
             prop_assert!(!table.verify(blocks.start, &received_bytes));

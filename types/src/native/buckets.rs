@@ -12,13 +12,13 @@ const BUCKET_SUFFIX: &str = "?bucket";
 
 /// Returns the value of the bucket field for a bucket-level request. An empty `bucket` addresses
 /// all buckets.
-pub fn resource(bucket: &str) -> String {
+pub fn encode_bucket_field(bucket: &str) -> String {
     format!("{bucket}{BUCKET_SUFFIX}")
 }
 
-/// Returns the bucket name if `resource` is the bucket field of a bucket-level request.
-pub fn parse_resource(resource: &str) -> Option<&str> {
-    resource.strip_suffix(BUCKET_SUFFIX)
+/// Returns the bucket name if `bucket_field` is the bucket field of a bucket-level request.
+pub fn parse_bucket_field(bucket_field: &str) -> Option<&str> {
+    bucket_field.strip_suffix(BUCKET_SUFFIX)
 }
 
 #[cfg(test)]
@@ -28,10 +28,13 @@ mod tests {
 
     #[test]
     fn bucket_resource_is_not_a_valid_bucket_name() {
-        assert_eq!(resource("photos"), "photos?bucket");
+        assert_eq!(encode_bucket_field("photos"), "photos?bucket");
         for name in ["photos", ""] {
-            assert_eq!(parse_resource(&resource(name)), Some(name));
-            assert!(BucketName::new(&resource(name)).is_err() && parse_resource(name).is_none());
+            assert_eq!(parse_bucket_field(&encode_bucket_field(name)), Some(name));
+            assert!(
+                BucketName::new(&encode_bucket_field(name)).is_err()
+                    && parse_bucket_field(name).is_none()
+            );
         }
     }
 }

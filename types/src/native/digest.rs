@@ -21,7 +21,7 @@ pub fn is_crc64_digest(digest: &[u8; 32]) -> bool {
 }
 
 /// Returns the CRC that `digest` holds, if any.
-pub fn crc64_of_digest(digest: &[u8; 32]) -> Option<u64> {
+pub fn extract_crc64(digest: &[u8; 32]) -> Option<u64> {
     let crc_bytes = digest.strip_prefix(&CRC64_PREFIX)?;
     Some(u64::from_le_bytes(crc_bytes.try_into().ok()?))
 }

@@ -11,7 +11,7 @@ use std::iter::once;
 const PROTOCOL_DOC: &str = include_str!("../../../docs/PROTOCOL.md");
 
 /// Returns the hexadecimal digits of the named vector.
-pub(crate) fn vector(name: &str) -> String {
+pub(crate) fn documented_vector_hex(name: &str) -> String {
     let section = PROTOCOL_DOC
         .split("\n### ")
         .find(|section| section.starts_with("Test vectors\n"));
@@ -44,7 +44,7 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
 
 /// Asserts that each named byte string equals the test vector of that name in docs/PROTOCOL.md.
 pub(crate) fn assert_documented(vectors: &[(&str, &[u8])]) {
-    let is_mismatch = |(name, bytes): &&(&str, &[u8])| vector(name) != hex(bytes);
+    let is_mismatch = |(name, bytes): &&(&str, &[u8])| documented_vector_hex(name) != hex(bytes);
     let mismatches: Vec<String> = vectors
         .iter()
         .filter(is_mismatch)

@@ -30,10 +30,10 @@ pub enum FrameError {
     Malformed,
     /// A frame was replayed, reordered or dropped.
     #[error("frame out of sequence: got {found}, expected {expected}")]
-    Sequence { found: u64, expected: u64 },
+    OutOfSequence { found: u64, expected: u64 },
     /// The frame was modified in transit, or forged.
     #[error("frame failed authentication (invalid MAC)")]
-    Mac,
+    InvalidMac,
 }
 
 /// A parsed frame header that has not been authenticated.
@@ -83,12 +83,12 @@ fn compute_mac(
 }
 
 /// Numbers and authenticates the outgoing messages of one direction.
-pub struct Sealer {
+pub struct FrameSigner {
     key: [u8; 32],
     sequence: u64,
 }
 
-impl Sealer {
+impl FrameSigner {
     /// Creates a signer with the session key of the sending direction. The first message has
     /// sequence number 0.
     pub fn new(key: [u8; 32]) -> Self {
@@ -96,7 +96,7 @@ impl Sealer {
     }
 
     /// Returns the header for the next message. The sequence number is not consumed until
-    /// [`Sealer::advance`], so an unsent message leaves no gap.
+    /// [`FrameSigner::advance`], so an unsent message leaves no gap.
     pub fn header(&self, message: &[u8]) -> Result<[u8; HEADER_BYTES], FrameError> {
         let message_len = u32::try_from(message.len()).map_err(|_| FrameError::Malformed)?;
         let signed_prefix = FrameHeader::signed_prefix(message_len, self.sequence);
@@ -114,12 +114,12 @@ impl Sealer {
 }
 
 /// Verifies the incoming messages of one direction, accepting each once and in order.
-pub struct Opener {
+pub struct FrameVerifier {
     key: [u8; 32],
     sequence: u64,
 }
 
-impl Opener {
+impl FrameVerifier {
     /// Creates a verifier with the session key of the receiving direction.
     pub fn new(key: [u8; 32]) -> Self {
         Self { key, sequence: 0 }
@@ -152,10 +152,10 @@ pub fn open<'a>(
         message,
     );
     if expected_mac != blake3::Hash::from_bytes(header.mac) {
-        return Err(FrameError::Mac);
+        return Err(FrameError::InvalidMac);
     }
     if header.sequence != expected_sequence {
-        return Err(FrameError::Sequence {
+        return Err(FrameError::OutOfSequence {
             found: header.sequence,
             expected: expected_sequence,
         });

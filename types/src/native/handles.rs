@@ -11,7 +11,7 @@ pub const NO_SUCH_HANDLE: &str = "NoSuchHandle";
 pub const ONE_SIDED_UNAVAILABLE: &str = "OneSidedUnavailable";
 /// Size of the memory ranges in which a client is granted access to an object in the gateway's
 /// memory. The last range may be shorter.
-pub const GRANT_BYTES: usize = 1 << 30;
+pub const BYTES_PER_READ_GRANT: usize = 1 << 30;
 /// Maximum size of a loaded object. This limit keeps the list of grants within one message.
 pub const LOADED_OBJECT_BYTES_MAX: u64 = 512 << 30;
 /// Maximum number of handles in one [`super::ToClient::Withdrawn`].
@@ -36,7 +36,7 @@ pub enum CopyAccess {
         bytes: u64,
     },
     /// RDMA read access to the data and the block table, each split into consecutive ranges of
-    /// [`GRANT_BYTES`].
+    /// [`BYTES_PER_READ_GRANT`].
     Granted {
         data: Vec<Remote>,
         table: Vec<Remote>,

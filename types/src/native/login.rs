@@ -147,7 +147,7 @@ pub struct Login {
     pub date: String,
     /// The region that the gateway serves.
     pub region: String,
-    /// Proves that the client has the signing key; see [`Secrets::client_proof`].
+    /// Proves that the client has the signing key; see [`LoginSecrets::client_proof`].
     pub proof: [u8; 32],
 }
 
@@ -159,7 +159,7 @@ impl Wire for Login {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum LoginResponse {
     /// The login succeeded. Holds the proof that the gateway has the signing key; see
-    /// [`Secrets::gateway_proof`].
+    /// [`LoginSecrets::gateway_proof`].
     Accepted([u8; 32]),
     /// Authentication failed, or the gateway is at capacity. This response is not authenticated.
     Rejected(super::Refusal),
@@ -194,13 +194,13 @@ impl Login {
             && token.is_none_or(|token| (1..=SESSION_TOKEN_BYTES_MAX).contains(&token.len()))
             && has_valid_length(&self.region)
             && self.date.len() == 8
-            && day_number(&self.date).is_some()
+            && parse_date_to_epoch_days(&self.date).is_some()
     }
 }
 
 /// Converts a `YYYYMMDD` date to days since the Unix epoch (Gregorian; Howard Hinnant's
 /// `days_from_civil`).
-pub fn day_number(date: &str) -> Option<i64> {
+pub fn parse_date_to_epoch_days(date: &str) -> Option<i64> {
     if date.len() != 8 || !date.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
     }
@@ -227,19 +227,19 @@ pub fn format_date(days_since_epoch: i64) -> String {
     let year_of_era =
         (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
     let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let month_shifted = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * month_shifted + 2) / 5 + 1;
-    let month = if month_shifted < 10 {
-        month_shifted + 3
+    let months_since_march = (5 * day_of_year + 2) / 153;
+    let day = day_of_year - (153 * months_since_march + 2) / 5 + 1;
+    let month = if months_since_march < 10 {
+        months_since_march + 3
     } else {
-        month_shifted - 9
+        months_since_march - 9
     };
     let year = year_of_era + era * 400 + i64::from(month <= 2);
     format!("{year:04}{month:02}{day:02}")
 }
 
 /// Derives a login's proofs and session keys from the signing key and the transcript.
-pub struct Secrets {
+pub struct LoginSecrets {
     key: SigningKey,
     transcript: [u8; 32],
 }
@@ -295,7 +295,7 @@ impl From<u8> for TransportBinding {
     }
 }
 
-impl Secrets {
+impl LoginSecrets {
     /// Computes the transcript from the greetings, the transport (a [`transport_code`] for a
     /// plaintext connection), and the login's access key, date and region.
     pub fn new(

@@ -28,8 +28,8 @@ mod document;
 mod tests;
 mod vectors;
 
-pub use digest::{crc64_digest, crc64_of_digest, is_crc64_digest};
-pub use frame::{FrameError, HEADER_BYTES, Opener, Sealer};
+pub use digest::{crc64_digest, extract_crc64, is_crc64_digest};
+pub use frame::{FrameError, FrameSigner, FrameVerifier, HEADER_BYTES};
 pub use handles::HandleOperation;
 pub use login::{Greeting, Login, LoginResponse, SessionKeys};
 pub use request::{
@@ -37,7 +37,7 @@ pub use request::{
     Read, Request, Tag, ToGateway, TransferMode,
 };
 pub use response::{
-    Entry, ObjectInfo, Refusal, Response, Retry, Slot, ToClient, VersionEntry, Welcome,
+    Entry, ObjectInfo, Refusal, RequestSlot, Response, Retry, ToClient, VersionEntry, Welcome,
 };
 pub use versions::VersionSelector;
 
@@ -57,7 +57,7 @@ pub const FRAME_BYTES_MAX: usize = 16 << 10;
 pub const FRAME_BODY_BYTES_MAX: usize = FRAME_BYTES_MAX - HEADER_BYTES;
 /// Size of a request slot, bytes. A slot is a gateway buffer into which the client writes the frame
 /// header, message and object bytes of a small PUT.
-pub const SLOT_BYTES: usize = 64 << 10;
+pub const REQUEST_SLOT_BYTES: usize = 64 << 10;
 /// Alignment of the object bytes that follow the message in a slot.
 pub const SLOT_ALIGN_BYTES: usize = 64;
 /// Maximum number of request slots per connection.
@@ -68,7 +68,7 @@ pub const REQUESTS_MAX: usize = 64;
 /// a push-mode PUT. The client must fill every chunk except the last.
 pub const CHUNK_BYTES: usize = 512 << 10;
 /// Maximum number of chunks granted at the same time for one PUT.
-pub const CHUNKS_OPEN_MAX: usize = 4;
+pub const GRANTED_CHUNKS_MAX: usize = 4;
 /// Maximum number of client memory ranges in a pull-mode PUT.
 pub const PULL_RANGES_MAX: usize = 16;
 /// Maximum number of parts listed in one message.
@@ -78,7 +78,7 @@ pub const LIST_WINDOW_MAX: u32 = 16;
 /// Time for the client to log in after connecting, milliseconds.
 pub const LOGIN_TIMEOUT_MS: u64 = 5000;
 /// Maximum session lifetime, milliseconds. Matches the validity of a signing key, which is one day.
-pub const SESSION_MS_MAX: u64 = 24 * 3600 * 1000;
+pub const SESSION_LIFETIME_MS_MAX: u64 = 24 * 3600 * 1000;
 /// Maximum length of the access key, and of the region, in a login, bytes.
 pub const LOGIN_FIELD_BYTES_MAX: usize = crate::limits::ACCESS_KEY_BYTES_MAX;
 /// Longest session token in a login, bytes.

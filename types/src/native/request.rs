@@ -128,7 +128,7 @@ impl Request {
             | Operation::Put { .. }
             | Operation::CreateUpload { .. }
             | Operation::UploadPart { .. } => {
-                super::buckets::parse_resource(&self.bucket).is_none()
+                super::buckets::parse_bucket_field(&self.bucket).is_none()
             }
             Operation::Delete { .. }
             | Operation::List { .. }

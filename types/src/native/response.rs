@@ -35,7 +35,7 @@ pub enum ToClient {
         /// New write access to the request slot in which the request arrived. The previous access
         /// has been revoked, so the client cannot reuse the slot until it receives this reply. This
         /// provides flow control.
-        slot: Option<Slot>,
+        slot: Option<RequestSlot>,
         /// The fabric provider that the gateway uses to exchange shards with the nodes.
         fabric: String,
         result: Result<Response, Refusal>,
@@ -102,7 +102,7 @@ pub fn decode(bytes: &[u8]) -> Result<ToClient, DecodeError> {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Welcome {
     /// The request slots granted to the client. Each holds one request at a time.
-    pub slots: Vec<Slot>,
+    pub slots: Vec<RequestSlot>,
     /// Maximum number of outstanding requests.
     pub requests_max: u32,
     /// The fabric provider of this connection: `shm`, `tcp` or `verbs`.
@@ -111,7 +111,7 @@ pub struct Welcome {
 
 /// Gateway memory to which a client may WRITE one request, with `index` as the immediate data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Slot {
+pub struct RequestSlot {
     pub index: u16,
     pub remote: Remote,
 }
@@ -193,7 +193,7 @@ pub enum Response {
     /// The handle's object has been loaded into the gateway's memory, and is ready for one-sided
     /// reads.
     Loaded {
-        kind: super::block_table::TableKind,
+        kind: super::block_table::BlockChecksumKind,
         seed: u64,
         access: super::handles::CopyAccess,
     },

@@ -2,14 +2,15 @@
 #![cfg(test)]
 
 use super::login::{
-    Secrets, SigningKey, TransportBinding, day_number, format_date, transport_code,
+    LoginSecrets, SigningKey, TransportBinding, format_date, parse_date_to_epoch_days,
+    transport_code,
 };
 use super::*;
 use crate::{Checksum, ChecksumKind, ETag, Headers, Remote, Wire};
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-fn remotes() -> impl Strategy<Value = Remote> {
+fn remote_buffers() -> impl Strategy<Value = Remote> {
     (any::<u64>(), any::<u32>(), any::<u64>()).prop_map(|(address, bytes, key)| Remote {
         address,
         bytes,
@@ -33,7 +34,7 @@ fn headers() -> impl Strategy<Value = Headers> {
     vec((".{0,20}", ".{0,20}"), 0..4).prop_map(Headers)
 }
 
-fn reads() -> impl Strategy<Value = Read> {
+fn read_options() -> impl Strategy<Value = Read> {
     let range = prop_oneof![
         Just(Range::All),
         (any::<u64>(), any::<Option<u64>>()).prop_map(|(first, end)| Range::From(first, end)),
@@ -76,7 +77,7 @@ fn contents() -> impl Strategy<Value = Content> {
     let mode = prop_oneof![
         Just(TransferMode::Inline),
         Just(TransferMode::Push),
-        vec(remotes(), 0..4).prop_map(TransferMode::Pull)
+        vec(remote_buffers(), 0..4).prop_map(TransferMode::Pull)
     ];
     (
         any::<u64>(),
@@ -122,8 +123,8 @@ fn operations() -> impl Strategy<Value = Operation> {
         ".{0,20}".prop_map(From::Token)
     ];
     prop_oneof![
-        reads().prop_map(Operation::Head),
-        (reads(), proptest::option::of(remotes()))
+        read_options().prop_map(Operation::Head),
+        (read_options(), proptest::option::of(remote_buffers()))
             .prop_map(|(read, destination)| Operation::Get { read, destination }),
         (headers(), preconditions(), contents()).prop_map(|(headers, precondition, content)| {
             Operation::Put {
@@ -178,23 +179,23 @@ fn operations() -> impl Strategy<Value = Operation> {
 
 fn client_messages() -> impl Strategy<Value = ToGateway> {
     let bucket_key_owner = (".{0,20}", ".{0,20}", proptest::option::of(".{0,9}"));
-    let customer_key = proptest::option::of(any::<u8>());
+    let customer_key_byte = proptest::option::of(any::<u8>());
     prop_oneof![
         (
             any::<u32>(),
             bucket_key_owner.boxed(),
             operations().boxed(),
-            customer_key
+            customer_key_byte
         )
             .prop_map(
-                |(id, (bucket, key, expected_owner), operation, customer_key)| {
+                |(id, (bucket, key, expected_owner), operation, customer_key_byte)| {
                     let request = Request {
                         bucket,
                         key,
                         expected_owner,
                         operation,
                     };
-                    match customer_key {
+                    match customer_key_byte {
                         Some(byte) => ToGateway::RequestWithKey {
                             id,
                             request,
@@ -265,8 +266,8 @@ fn gateway_messages() -> impl Strategy<Value = ToClient> {
             .prop_map(|(version, is_marker)| Response::VersionDeleted { version, is_marker }),
     ];
     let result = prop_oneof![response.prop_map(Ok), error.clone().prop_map(Err)];
-    let slot = (any::<u16>(), remotes())
-        .prop_map(|(index, remote)| Slot { index, remote })
+    let slot = (any::<u16>(), remote_buffers())
+        .prop_map(|(index, remote)| RequestSlot { index, remote })
         .boxed();
     prop_oneof![
         (vec(slot.clone(), 0..5), any::<u32>(), ".{0,5}").prop_map(
@@ -278,7 +279,7 @@ fn gateway_messages() -> impl Strategy<Value = ToClient> {
                 })
             }
         ),
-        (any::<u32>(), any::<u32>(), remotes())
+        (any::<u32>(), any::<u32>(), remote_buffers())
             .prop_map(|(id, chunk, remote)| ToClient::WriteHere { id, chunk, remote }),
         (any::<u32>(), ".{0,20}").prop_map(|(id, prefix)| ToClient::Entries {
             id,
@@ -301,7 +302,7 @@ fn gateway_messages() -> impl Strategy<Value = ToClient> {
 }
 
 fn build_frame(key: [u8; 32], sequence: u64, message: &[u8]) -> Vec<u8> {
-    let mut sealer = Sealer::new(key);
+    let mut sealer = FrameSigner::new(key);
     (0..sequence).for_each(|_| sealer.advance());
     [&sealer.header(message).unwrap()[..], message].concat()
 }
@@ -329,7 +330,7 @@ proptest! {
         let _ = LoginResponse::from_bytes(&bytes);
         let _ = Greeting::decode(&bytes);
         prop_assert!(frame::open(&[1; 32], 0, &bytes).is_err());
-        let _ = day_number(&String::from_utf8_lossy(&bytes));
+        let _ = parse_date_to_epoch_days(&String::from_utf8_lossy(&bytes));
     }
 
     #[test]
@@ -342,7 +343,7 @@ proptest! {
         prop_assert_eq!(frame::open(&key, sequence, &bytes), Ok((&message[..], &trailing[..])));
         prop_assert_eq!(
             frame::open(&key, sequence + 1, &bytes),
-            Err(FrameError::Sequence { found: sequence, expected: sequence + 1 })
+            Err(FrameError::OutOfSequence { found: sequence, expected: sequence + 1 })
         );
         let wrong_key = [key[0] ^ 1; 32];
         prop_assert!(frame::open(&wrong_key, sequence, &bytes).is_err());
@@ -354,20 +355,20 @@ proptest! {
 
     #[test]
     fn day_numbers_and_dates_round_trip(day in -700_000i64..2_000_000) {
-        prop_assert_eq!(day_number(&format_date(day)), Some(day));
+        prop_assert_eq!(parse_date_to_epoch_days(&format_date(day)), Some(day));
     }
 }
 
 #[test]
-fn opener_accepts_each_frame_once() {
-    let mut opener = Opener::new([7; 32]);
+fn each_frame_is_accepted_only_once() {
+    let mut opener = FrameVerifier::new([7; 32]);
     let frames: Vec<Vec<u8>> = (0..3)
         .map(|sequence| build_frame([7; 32], sequence, b"hello"))
         .collect();
     assert!(opener.open(&frames[0]).is_ok());
     assert_eq!(
         opener.open(&frames[0]),
-        Err(FrameError::Sequence {
+        Err(FrameError::OutOfSequence {
             found: 0,
             expected: 1
         }),
@@ -375,7 +376,7 @@ fn opener_accepts_each_frame_once() {
     );
     assert_eq!(
         opener.open(&frames[2]),
-        Err(FrameError::Sequence {
+        Err(FrameError::OutOfSequence {
             found: 2,
             expected: 1
         }),
@@ -397,7 +398,7 @@ fn dates_match_the_calendar() {
         ("20240301", 19_783),
     ] {
         assert_eq!(
-            (day_number(date), format_date(day)),
+            (parse_date_to_epoch_days(date), format_date(day)),
             (Some(day), date.to_owned())
         );
     }
@@ -409,7 +410,11 @@ fn dates_match_the_calendar() {
         "2026-1-1",
         "202611281",
     ] {
-        assert_eq!(day_number(invalid_date), None, "{invalid_date}");
+        assert_eq!(
+            parse_date_to_epoch_days(invalid_date),
+            None,
+            "{invalid_date}"
+        );
     }
 }
 
@@ -439,7 +444,7 @@ fn proofs_match_only_for_identical_inputs() {
                           gateway_greeting: &Greeting,
                           transport: u8,
                           credential_scope: (&str, &str, &str)| {
-        Secrets::new(
+        LoginSecrets::new(
             SigningKey::derive(secret, credential_scope.1, credential_scope.2),
             client_greeting,
             gateway_greeting,
@@ -544,7 +549,7 @@ fn login_is_bound_to_its_encrypted_connection() {
         );
         let transport =
             TransportBinding::new("tcp", binding, false, &make_greeting(can_encrypt)).unwrap();
-        Secrets::new(
+        LoginSecrets::new(
             key,
             &make_greeting(can_encrypt),
             &Greeting::new([2; 32]),

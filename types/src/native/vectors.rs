@@ -2,8 +2,8 @@
 //! compares them with the document.
 #![cfg(test)]
 
-use super::document::{assert_documented, vector};
-use super::login::{Secrets, SigningKey, TransportBinding};
+use super::document::{assert_documented, documented_vector_hex};
+use super::login::{LoginSecrets, SigningKey, TransportBinding};
 use super::*;
 use crate::{Checksum, ChecksumKind, ETag, Headers, Remote, Wire};
 
@@ -14,23 +14,23 @@ const OBJECT_DATA: &[u8] = b"tenfour";
 const MD5: [u8; 16] = 0x7167_6e07_0789_efdd_519f_8e30_b534_b34b_u128.to_be_bytes();
 const CRC64: [u8; 8] = 0x4bb2_40fd_7722_0188_u64.to_be_bytes();
 
-fn greetings_and_secrets() -> (Greeting, Greeting, Secrets) {
+fn greetings_and_secrets() -> (Greeting, Greeting, LoginSecrets) {
     let (client, gateway) = (Greeting::new([3; 32]), Greeting::new([4; 32]));
     let key = SigningKey::derive(SECRET_KEY, CREDENTIAL_SCOPE.1, CREDENTIAL_SCOPE.2);
     (
         client,
         gateway,
-        Secrets::new(key, &client, &gateway, TCP_TRANSPORT_CODE, CREDENTIAL_SCOPE),
+        LoginSecrets::new(key, &client, &gateway, TCP_TRANSPORT_CODE, CREDENTIAL_SCOPE),
     )
 }
 
-fn slot(index: u16) -> Slot {
+fn request_slot(index: u16) -> RequestSlot {
     let remote = Remote {
         address: (1 << 32) + u64::from(index) * 65_536,
         bytes: 65_536,
         key: 0x0123_4567_89ab_cdef,
     };
-    Slot { index, remote }
+    RequestSlot { index, remote }
 }
 
 fn put_request() -> ToGateway {
@@ -101,7 +101,7 @@ fn put_reply() -> ToClient {
     };
     ToClient::Reply {
         id: 1,
-        slot: Some(slot(1)),
+        slot: Some(request_slot(1)),
         fabric: "shm".to_owned(),
         result: Ok(response),
     }
@@ -123,7 +123,7 @@ fn error_reply() -> ToClient {
 
 /// Frames `messages` with consecutive sequence numbers, using one direction's key.
 fn seal_frames(key: [u8; 32], messages: &[Vec<u8>]) -> Vec<Vec<u8>> {
-    let mut sealer = Sealer::new(key);
+    let mut sealer = FrameSigner::new(key);
     let seal_frame = |message: &Vec<u8>| {
         let header = sealer.header(message).unwrap();
         sealer.advance();
@@ -168,12 +168,12 @@ fn login_matches_documented_vectors() {
 fn encrypted_login_matches_documented_vectors() {
     let make_greeting = |nonce| Greeting::new([nonce; 32]).with_encryption(true);
     let (client_greeting, gateway_greeting) = (make_greeting(3), make_greeting(4));
-    let binding_hex = vector("binding");
+    let binding_hex = documented_vector_hex("binding");
     let binding =
         std::array::from_fn(|i| u8::from_str_radix(&binding_hex[2 * i..2 * i + 2], 16).unwrap());
     let transport = TransportBinding::new("tcp", Some(binding), true, &gateway_greeting).unwrap();
     let key = SigningKey::derive(SECRET_KEY, CREDENTIAL_SCOPE.1, CREDENTIAL_SCOPE.2);
-    let secrets = Secrets::new(
+    let secrets = LoginSecrets::new(
         key,
         &client_greeting,
         &gateway_greeting,
@@ -195,7 +195,7 @@ fn messages_and_frames_match_documented_vectors() {
     slot_bytes.resize(slot_body_offset(put_bytes.len()), 0);
     slot_bytes.extend_from_slice(OBJECT_DATA);
     let welcome = ToClient::Welcome(Welcome {
-        slots: vec![slot(0), slot(1)],
+        slots: vec![request_slot(0), request_slot(1)],
         requests_max: REQUESTS_MAX as u32,
         transport: "tcp".to_owned(),
     });

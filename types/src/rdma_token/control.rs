@@ -4,9 +4,9 @@
 //!
 //! | path | request | response |
 //! |---|---|---|
-//! | `/.s3rdma-rc/connect` | [`Connect`] | [`Connected`] |
-//! | `/.hipobj-rc/prepare` | [`Prepare`] | [`Connected`], with memory for a PUT |
-//! | `/.hipobj-rc/ready` | [`Ready`] | cookie, bytes, ETag |
+//! | `/.s3rdma-rc/connect` | [`Connect`] | [`ConnectResponse`] |
+//! | `/.hipobj-rc/prepare` | [`PrepareRequest`] | [`ConnectResponse`], with memory for a PUT |
+//! | `/.hipobj-rc/ready` | [`ReadyRequest`] | cookie, bytes, ETag |
 
 use super::headers::{
     COOKIE, MR_ADDR, MR_RKEY, OFFSET, OP, PROTOCOL, PSN, QPN, REPLY, SESSION, SIZE, TARGET, TOKEN,
@@ -88,9 +88,9 @@ impl Connect {
     }
 }
 
-/// The gateway's response to `Connect` or `Prepare`.
+/// The gateway's response to `Connect` or `PrepareRequest`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Connected {
+pub struct ConnectResponse {
     /// Identifies the connection or transfer in later requests.
     pub session: SessionId,
     /// The gateway's queue pair. For a `hipobj-rc-v2` PUT, includes the memory to write to.
@@ -99,7 +99,7 @@ pub struct Connected {
     pub psn: Psn,
 }
 
-impl Connected {
+impl ConnectResponse {
     pub fn from_headers(headers: &(impl HeaderLookup + ?Sized)) -> Result<Self, ControlError> {
         let reply = headers.required(REPLY)?.strip_prefix("200:");
         let queue_pair = reply
@@ -127,7 +127,7 @@ impl Connected {
         ]
     }
 
-    /// Returns the headers of a response to [`Prepare`].
+    /// Returns the headers of a response to [`PrepareRequest`].
     pub fn to_prepare_headers(&self) -> HeaderList {
         let mut headers = self.to_headers();
         headers.push((PROTOCOL, HIPOBJ_RC_V2.to_owned()));
@@ -142,21 +142,21 @@ impl Connected {
 
 /// The direction of a transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Op {
+pub enum TransferDirection {
     Get,
     Put,
 }
 
 /// A request to set up a single `hipobj-rc-v2` transfer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Prepare {
+pub struct PrepareRequest {
     /// The client's queue pair.
     pub queue_pair: QueuePairToken,
     /// The client's initial packet sequence number.
     pub psn: Psn,
     /// A value that is sent as RDMA immediate data to signal the end of the transfer.
     pub cookie: u32,
-    pub op: Op,
+    pub op: TransferDirection,
     /// `/bucket/key`, percent-encoded. A query string is appended to address a part of a multipart
     /// upload.
     pub target: String,
@@ -166,12 +166,12 @@ pub struct Prepare {
     pub offset: u64,
 }
 
-impl Prepare {
+impl PrepareRequest {
     pub fn from_headers(headers: &(impl HeaderLookup + ?Sized)) -> Result<Self, ControlError> {
         check_hipobj_protocol(headers)?;
         let op = match headers.required(OP)? {
-            "GET" => Op::Get,
-            "PUT" => Op::Put,
+            "GET" => TransferDirection::Get,
+            "PUT" => TransferDirection::Put,
             _ => return Err(ControlError::Malformed(OP, "GET or PUT")),
         };
         let target = headers.required(TARGET)?;
@@ -198,7 +198,11 @@ impl Prepare {
     }
 
     pub fn to_headers(&self) -> HeaderList {
-        let op = if self.op == Op::Get { "GET" } else { "PUT" };
+        let op = if self.op == TransferDirection::Get {
+            "GET"
+        } else {
+            "PUT"
+        };
         vec![
             (PROTOCOL, HIPOBJ_RC_V2.to_owned()),
             (TOKEN, self.queue_pair.to_string()),
@@ -214,19 +218,19 @@ impl Prepare {
 
 /// A request that tells the gateway that the client is ready for a prepared transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Ready {
+pub struct ReadyRequest {
     pub session: SessionId,
-    /// The cookie from `Prepare`.
+    /// The cookie from `PrepareRequest`.
     pub cookie: u32,
-    /// The client's queue pair number, if it was not sent in `Prepare`.
-    pub queue_pair: Option<u32>,
+    /// The client's queue pair number, if it was not sent in `PrepareRequest`.
+    pub queue_pair_number: Option<u32>,
     /// Address of the client's memory; only for a GET.
     pub address: u64,
     /// Remote key of that memory.
     pub key: u32,
 }
 
-impl Ready {
+impl ReadyRequest {
     pub fn from_headers(headers: &(impl HeaderLookup + ?Sized)) -> Result<Self, ControlError> {
         check_hipobj_protocol(headers)?;
         let parse_header = |name, max_digits: usize, expected_format| match headers.header(name) {
@@ -239,7 +243,7 @@ impl Ready {
         Ok(Self {
             session: headers.required(SESSION)?.parse()?,
             cookie: parse_cookie(headers)?,
-            queue_pair: parse_header(QPN, 8, "1 to 8 hexadecimal digits")?
+            queue_pair_number: parse_header(QPN, 8, "1 to 8 hexadecimal digits")?
                 .map(to_u32)
                 .filter(|number| *number != 0),
             address: parse_header(MR_ADDR, 16, "1 to 16 hexadecimal digits")?.unwrap_or(0),
@@ -255,7 +259,10 @@ impl Ready {
             (MR_ADDR, format!("{:x}", self.address)),
             (MR_RKEY, format!("{:x}", self.key)),
         ];
-        headers.extend(self.queue_pair.map(|number| (QPN, format!("{number:x}"))));
+        headers.extend(
+            self.queue_pair_number
+                .map(|number| (QPN, format!("{number:x}"))),
+        );
         headers
     }
 }

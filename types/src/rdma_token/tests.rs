@@ -2,7 +2,10 @@
 //! and that invalid input is rejected.
 #![cfg(test)]
 
-use super::control::{Connect, Connected, ControlError, HeaderList, Op, Prepare, Ready};
+use super::control::{
+    Connect, ConnectResponse, ControlError, HeaderList, PrepareRequest, ReadyRequest,
+    TransferDirection,
+};
 use super::headers::{COOKIE, MR_ADDR, OFFSET, OP, PROTOCOL, PSN, QPN, REPLY, SIZE, TARGET, TOKEN};
 use super::*;
 use proptest::prelude::*;
@@ -104,19 +107,19 @@ proptest! {
         let connect = Connect { queue_pair: queue_pair_token, psn };
         prop_assert_eq!(Connect::from_headers(&connect.to_headers()[..]), Ok(connect));
         let session = SessionId(session);
-        let connected = Connected { session, queue_pair: queue_pair_token, psn };
-        prop_assert_eq!(Connected::from_headers(&connected.to_headers()[..]), Ok(connected));
-        prop_assert_eq!(Connected::from_headers(&connected.to_prepare_headers()[..]), Ok(connected));
-        let op = if is_put { Op::Put } else { Op::Get };
-        let prepare = Prepare { queue_pair: queue_pair_token, psn, cookie, op, target: "/b/k%20".to_owned(), bytes, offset };
-        prop_assert_eq!(Prepare::from_headers(&prepare.to_headers()[..]), Ok(prepare));
-        let ready = Ready { session, cookie, queue_pair: Some(number).filter(|number| *number != 0), address, key };
-        prop_assert_eq!(Ready::from_headers(&ready.to_headers()[..]), Ok(ready));
+        let connected = ConnectResponse { session, queue_pair: queue_pair_token, psn };
+        prop_assert_eq!(ConnectResponse::from_headers(&connected.to_headers()[..]), Ok(connected));
+        prop_assert_eq!(ConnectResponse::from_headers(&connected.to_prepare_headers()[..]), Ok(connected));
+        let op = if is_put { TransferDirection::Put } else { TransferDirection::Get };
+        let prepare = PrepareRequest { queue_pair: queue_pair_token, psn, cookie, op, target: "/b/k%20".to_owned(), bytes, offset };
+        prop_assert_eq!(PrepareRequest::from_headers(&prepare.to_headers()[..]), Ok(prepare));
+        let ready = ReadyRequest { session, cookie, queue_pair_number: Some(number).filter(|number| *number != 0), address, key };
+        prop_assert_eq!(ReadyRequest::from_headers(&ready.to_headers()[..]), Ok(ready));
     }
 }
 
 #[test]
-fn parses_descriptors_of_public_clients() {
+fn parses_descriptors_of_third_party_clients() {
     let Ok(Token::Dc(descriptor)) = DC_DESCRIPTOR.parse() else {
         panic!("{:?}", DC_DESCRIPTOR.parse::<Token>())
     };
@@ -277,11 +280,11 @@ fn invalid_descriptors_are_rejected_with_a_reason() {
 
 #[test]
 fn invalid_control_headers_are_rejected_with_specific_errors() {
-    let prepare = Prepare {
+    let prepare = PrepareRequest {
         queue_pair: QueuePairToken::new(7, [1; 16], 1, 0),
         psn: Psn::new(9),
         cookie: 0xdead_beef,
-        op: Op::Put,
+        op: TransferDirection::Put,
         target: "/bucket/key".to_owned(),
         bytes: 5,
         offset: 0,
@@ -290,7 +293,7 @@ fn invalid_control_headers_are_rejected_with_specific_errors() {
         let mut headers: HeaderList = prepare.to_headers();
         headers.retain(|(header_name, _)| *header_name != name);
         headers.extend(value.map(|value| (name, value.to_owned())));
-        Prepare::from_headers(&headers[..])
+        PrepareRequest::from_headers(&headers[..])
     };
     assert_eq!(
         parse_with_header(PROTOCOL, Some("hipobj-rc-v1")),
@@ -349,7 +352,7 @@ fn invalid_control_headers_are_rejected_with_specific_errors() {
     );
     let reply_headers = [(REPLY, "501".to_owned())];
     assert!(matches!(
-        Connected::from_headers(&reply_headers[..]),
+        ConnectResponse::from_headers(&reply_headers[..]),
         Err(ControlError::Malformed(REPLY, _))
     ));
     let ready_headers = [
@@ -360,8 +363,11 @@ fn invalid_control_headers_are_rejected_with_specific_errors() {
         (MR_ADDR, "xyz".to_owned()),
     ];
     assert!(matches!(
-        Ready::from_headers(&ready_headers[..]),
+        ReadyRequest::from_headers(&ready_headers[..]),
         Err(ControlError::Malformed(MR_ADDR, _))
     ));
-    assert!(Ready::from_headers(&ready_headers[..4]).is_ok_and(|ready| ready.queue_pair.is_none()));
+    assert!(
+        ReadyRequest::from_headers(&ready_headers[..4])
+            .is_ok_and(|ready| ready.queue_pair_number.is_none())
+    );
 }

@@ -12,7 +12,7 @@ use thiserror::Error;
 const NULL_VERSION_ID: &str = "null";
 /// In the pagination marker of a version listing, separates an imported version's position from its
 /// foreign id.
-const MARKER_SEPARATOR: char = '~';
+const LISTING_MARKER_SEPARATOR: char = '~';
 /// Bit that is set in the encoded `order` if a foreign id follows. Without this bit, postcard
 /// encodes the `u128` exactly like a `u64`, so locally assigned ids keep the encoding of earlier
 /// feature levels.
@@ -76,11 +76,11 @@ impl VersionId {
 
     /// Formats the id as a pagination marker for version listings. Unlike `Display`, always
     /// includes the version's position, and parses back to exactly this id.
-    pub fn to_marker(self) -> String {
+    pub fn to_listing_marker(self) -> String {
         let position = format!("{:016x}{:016x}", self.order, self.nonce);
         match self.foreign {
             None => position,
-            Some(foreign) => format!("{position}{MARKER_SEPARATOR}{foreign}"),
+            Some(foreign) => format!("{position}{LISTING_MARKER_SEPARATOR}{foreign}"),
         }
     }
 }
@@ -105,7 +105,7 @@ impl fmt::Display for VersionId {
         match self.foreign {
             _ if self.is_null() => f.write_str(NULL_VERSION_ID),
             Some(foreign) => f.write_str(foreign.as_str()),
-            None => f.write_str(&self.to_marker()),
+            None => f.write_str(&self.to_listing_marker()),
         }
     }
 }
@@ -237,7 +237,7 @@ impl VersionRef {
     pub fn to_foreign(self) -> Option<ForeignId> {
         match self {
             Self::Null => None,
-            Self::Id(id) => id.to_marker().parse().ok(),
+            Self::Id(id) => id.to_listing_marker().parse().ok(),
             Self::Foreign(foreign) => Some(foreign),
         }
     }
@@ -285,7 +285,7 @@ impl FromStr for VersionRef {
         if text == NULL_VERSION_ID {
             return Ok(Self::Null);
         }
-        if let Some((position, foreign)) = text.split_once(MARKER_SEPARATOR) {
+        if let Some((position, foreign)) = text.split_once(LISTING_MARKER_SEPARATOR) {
             let order = parse_position(position).ok_or(VersionIdError)?.order;
             return Ok(Self::Id(VersionId::imported(order, foreign.parse()?)));
         }
@@ -319,7 +319,7 @@ mod tests {
         assert_eq!(null_version.to_string(), "null");
         assert_eq!("null".parse(), Ok(VersionRef::Null));
         assert_eq!(
-            null_version.to_marker().parse(),
+            null_version.to_listing_marker().parse(),
             Ok(VersionRef::Id(null_version))
         );
         for invalid_id in [
@@ -345,22 +345,22 @@ mod tests {
             let id = VersionId::imported(u64::MAX, text.parse().unwrap());
             assert_eq!(id.to_string(), text);
             assert!(text.parse::<VersionRef>().unwrap().matches(id), "{text}");
-            assert_eq!(id.to_marker().parse(), Ok(VersionRef::Id(id)));
+            assert_eq!(id.to_listing_marker().parse(), Ok(VersionRef::Id(id)));
             assert!(id < VersionId::default());
         }
     }
 
     #[test]
-    fn only_imported_ids_have_a_new_encoding() {
-        let own_id = VersionId::new(u64::MAX, 300);
+    fn local_ids_keep_their_legacy_encoding() {
+        let local_id = VersionId::new(u64::MAX, 300);
         assert_eq!(
-            postcard::to_stdvec(&own_id),
+            postcard::to_stdvec(&local_id),
             postcard::to_stdvec(&(u64::MAX, 300_u64))
         );
         let ids = [
-            own_id,
+            local_id,
             VersionId::imported(5, UUID.parse().unwrap()),
-            own_id,
+            local_id,
         ];
         assert_eq!(
             postcard::from_bytes(&postcard::to_stdvec(&ids).unwrap()),

@@ -19,7 +19,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
 /// Minimum time for which an overview is cached.
-const OVERVIEW_TTL: Duration = Duration::from_secs(1);
+const OVERVIEW_TTL_MIN: Duration = Duration::from_secs(1);
 /// An overview is cached for at least its collection time multiplied by this factor, because
 /// collection is expensive in large clusters. An error is not cached; only the requests that were
 /// already waiting receive it.
@@ -76,7 +76,7 @@ impl OverviewCache {
         };
         let fetched_at = Instant::now();
         let expires_at = if overview_result.is_ok() {
-            fetched_at + OVERVIEW_TTL.max((fetched_at - started_at) * OVERVIEW_TTL_FACTOR)
+            fetched_at + OVERVIEW_TTL_MIN.max((fetched_at - started_at) * OVERVIEW_TTL_FACTOR)
         } else {
             fetched_at
         };
@@ -101,7 +101,7 @@ impl From<ReportError> for ApiError {
 }
 
 /// Returns a page of per-bucket usage and quotas, ordered by bucket name.
-pub async fn usage(
+pub async fn bucket_usage_page(
     metadata: &Metadata,
     config: &Config,
     parameters: &Parameters,

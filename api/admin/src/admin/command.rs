@@ -2,7 +2,9 @@
 //! client.
 
 use super::{GET_CLUSTER, invalid_request, response};
-use crate::commands::{Caller, EVENT_STREAM, Event, InvalidCommand, Outcome, PreparedCommand};
+use crate::commands::{
+    CallerPermissions, EVENT_STREAM_MEDIA_TYPE, Event, InvalidCommand, Outcome, PreparedCommand,
+};
 use crate::response::ApiError;
 use bytes::Bytes;
 use hyper::StatusCode;
@@ -32,18 +34,18 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const COMMAND_FAILED_CODE: &str = "CommandFailed";
 
 /// Limits the number of running commands.
-pub struct CommandSlots {
-    read_only_slots: Arc<Semaphore>,
-    mutating_slots: Arc<Semaphore>,
+pub struct CommandLimiter {
+    read_only_permits: Arc<Semaphore>,
+    mutating_permits: Arc<Semaphore>,
 }
 
-impl Default for CommandSlots {
+impl Default for CommandLimiter {
     fn default() -> Self {
         let [read_only_slots, mutating_slots] =
             [RUNNING_COMMANDS_MAX; 2].map(|count| Arc::new(Semaphore::new(count)));
         Self {
-            read_only_slots,
-            mutating_slots,
+            read_only_permits: read_only_slots,
+            mutating_permits: mutating_slots,
         }
     }
 }
@@ -61,20 +63,20 @@ impl From<InvalidCommand> for ApiError {
     }
 }
 
-impl CommandSlots {
+impl CommandLimiter {
     /// Starts an authorized command. Dropping the returned receiver cancels the command.
     pub fn start(
         &self,
         command: PreparedCommand,
-        caller: Caller,
+        caller: CallerPermissions,
         request: &RequestContext,
     ) -> Result<mpsc::Receiver<Event>, ApiError> {
-        let slots = if command.action == GET_CLUSTER {
-            &self.read_only_slots
+        let semaphore = if command.action == GET_CLUSTER {
+            &self.read_only_permits
         } else {
-            &self.mutating_slots
+            &self.mutating_permits
         };
-        let slot = slots.clone().try_acquire_owned().map_err(|_| {
+        let permit = semaphore.clone().try_acquire_owned().map_err(|_| {
             let message = format!(
                 "This gateway is already running {RUNNING_COMMANDS_MAX} admin commands of this kind. Try \
                  again later."
@@ -85,7 +87,7 @@ impl CommandSlots {
         let (event_sender, request) = (sender.clone(), request.clone());
         // Commands can be CPU-intensive in large clusters, so keep them off the async workers.
         spawn_blocking(move || {
-            let _slot = slot;
+            let _slot = permit;
             let send = move |event| drop(block_in_place(|| event_sender.blocking_send(event)));
             Handle::current().block_on(async {
                 let outcome = tokio::select! {
@@ -130,7 +132,10 @@ pub fn stream_response(events: mpsc::Receiver<Event>) -> HttpResponse {
     keepalive.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut response = HttpResponse::new(Body::http_body_unsync(EventBody { events, keepalive }));
     let headers = response.headers_mut();
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static(EVENT_STREAM));
+    headers.insert(
+        CONTENT_TYPE,
+        HeaderValue::from_static(EVENT_STREAM_MEDIA_TYPE),
+    );
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     // Without this header, an nginx proxy would buffer the response and delay the events.
     headers.insert("x-accel-buffering", HeaderValue::from_static("no"));

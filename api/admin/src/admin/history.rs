@@ -40,7 +40,7 @@ struct Sample {
     bytes_in: u64,
     bytes_out: u64,
     /// Used and total bytes of the cluster's disks, if known.
-    space: Option<(u64, u64)>,
+    used_and_total_bytes: Option<(u64, u64)>,
 }
 
 impl Sample {
@@ -73,7 +73,7 @@ impl Sample {
     }
 
     /// Returns the rates and latencies between `previous` and this sample.
-    fn point_since(&self, previous: &Self) -> Value {
+    fn chart_point_since(&self, previous: &Self) -> Value {
         let seconds = self.uptime.saturating_sub(previous.uptime).as_secs_f64();
         let rate = |counter: fn(&Self) -> u64| {
             counter(self).saturating_sub(counter(previous)) as f64 / seconds
@@ -88,8 +88,8 @@ impl Sample {
             "bytes_out": rate(|sample| sample.bytes_out),
             "p50": latencies.quantile(0.5),
             "p99": latencies.quantile(0.99),
-            "used_bytes": self.space.map(|(used, _)| used),
-            "capacity_bytes": self.space.map(|(_, capacity)| capacity),
+            "used_bytes": self.used_and_total_bytes.map(|(used, _)| used),
+            "capacity_bytes": self.used_and_total_bytes.map(|(_, capacity)| capacity),
         })
     }
 }
@@ -108,7 +108,7 @@ impl History {
             if sample_number < SAMPLES_PER_CAPACITY_QUERY
                 || sample_number % SAMPLES_PER_CAPACITY_QUERY == 0
             {
-                space = query_space(metadata).await;
+                space = query_used_and_total_bytes(metadata).await;
             }
             let counters = Sample::from_metrics(&requests.metrics());
             self.push(
@@ -116,7 +116,7 @@ impl History {
                 &Sample {
                     time_ms: now_ms(),
                     uptime: started_at.elapsed(),
-                    space,
+                    used_and_total_bytes: space,
                     ..counters
                 },
             );
@@ -159,13 +159,13 @@ impl History {
         }
         let pairs = samples.iter().zip(samples.iter().skip(1));
         let points: Vec<Value> = pairs
-            .map(|(previous, sample)| sample.point_since(previous))
+            .map(|(previous, sample)| sample.chart_point_since(previous))
             .collect();
         Ok(json!({ "points": points }))
     }
 }
 
-async fn query_space(metadata: &Metadata) -> Option<(u64, u64)> {
+async fn query_used_and_total_bytes(metadata: &Metadata) -> Option<(u64, u64)> {
     let status = timeout(SAMPLE_INTERVAL, cluster_status(metadata))
         .await
         .ok()?

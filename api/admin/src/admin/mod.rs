@@ -16,11 +16,11 @@ pub use history::History;
 pub use services::Deployment;
 
 use crate::call::Call;
-use crate::commands::{self, Caller, Commands, InvalidCommand};
+use crate::commands::{self, CallerPermissions, Commands, InvalidCommand};
 use crate::response::ApiError;
-use crate::{Api, caller, form, iam, signature};
+use crate::{ApiHandler, caller, form, iam, signature};
 use cluster::OverviewCache;
-use command::CommandSlots;
+use command::CommandLimiter;
 use hyper::body::Incoming;
 use hyper::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE, HeaderValue};
 use hyper::http::request::Parts;
@@ -37,12 +37,12 @@ use tenfour_access::{Identity, PrincipalKind};
 use tenfour_metadata_client::api::Config;
 use tenfour_ops::audit::AuditLog;
 use tenfour_ops::explain::{ExplainQuery, explain};
-use tenfour_ops::requester::{RequestContext, Verdict, directory};
+use tenfour_ops::requester::{RequestContext, Verdict, iam_directory};
 
 /// Path prefix shared by all API versions.
-pub const PREFIX: &str = "/-/admin/";
+pub const ADMIN_PATH_PREFIX: &str = "/-/admin/";
 /// Service name in request signatures.
-const SERVICE: &str = "tenfour";
+const SIGNING_SERVICE: &str = "tenfour";
 /// The cluster's resource ARN in policies.
 const CLUSTER_ARN: &str = "arn:aws:tenfour:::cluster";
 
@@ -54,17 +54,17 @@ const UPDATE_CLUSTER: &str = "tenfour:UpdateCluster";
 const GET_AUDIT_LOG: &str = "tenfour:GetAuditLog";
 
 /// State of the admin API that is shared between requests.
-pub struct Admin {
+pub struct AdminState {
     overview_cache: OverviewCache,
     audit: AuditLog,
     history: History,
     deployment: Deployment,
     started_at: Instant,
     commands: Option<Arc<dyn Commands>>,
-    command_slots: CommandSlots,
+    command_limiter: CommandLimiter,
 }
 
-impl Admin {
+impl AdminState {
     /// Creates the state. Call this at gateway startup, because the reported uptime counts from
     /// this call.
     pub fn new(
@@ -80,7 +80,7 @@ impl Admin {
             deployment,
             started_at: Instant::now(),
             commands,
-            command_slots: CommandSlots::default(),
+            command_limiter: CommandLimiter::default(),
         }
     }
 }
@@ -104,7 +104,7 @@ impl<E: Into<ApiError>> From<E> for AdminError {
 
 /// Authenticates and handles an admin request.
 pub async fn handle(
-    api: &Api,
+    api: &ApiHandler,
     parts: &mut Parts,
     body: Incoming,
     request_context: RequestContext,
@@ -113,7 +113,7 @@ pub async fn handle(
         let form = form::read_json(parts, body, &api.memory_budget).await?;
         let body_bytes = form.bytes.clone();
         let call = api
-            .authenticate_call(parts, form, SERVICE, request_context)
+            .authenticate_call(parts, form, SIGNING_SERVICE, request_context)
             .await?;
         call.signer()?;
         if let Some(name) = parts.uri.path().strip_prefix(commands::PATH_PREFIX) {
@@ -155,7 +155,7 @@ fn response(status: StatusCode, json: &Value) -> HttpResponse {
 /// identity still exists. Uses the latest configuration, so that a revoked permission takes effect
 /// immediately.
 async fn authorize(
-    api: &Api,
+    api: &ApiHandler,
     call: &Call,
     action: Option<&str>,
 ) -> Result<(Arc<Config>, Arc<Identity>), ApiError> {
@@ -165,14 +165,14 @@ async fn authorize(
         .identity(&config)
         .map_err(|_| signature::unknown_key_error())?;
     if let Some(action) = action {
-        let context = caller::condition_keys(call, &directory(&config), &identity.principal);
+        let context = caller::condition_keys(call, &iam_directory(&config), &identity.principal);
         caller::authorize(call, &identity, action, CLUSTER_ARN, &context)?;
     }
     Ok((config, identity))
 }
 
 async fn run_command(
-    api: &Api,
+    api: &ApiHandler,
     call: &Call,
     parts: &Parts,
     name: &str,
@@ -192,20 +192,19 @@ async fn run_command(
         call.request_context.trail().record_arguments(arguments);
     }
     let (config, identity) = authorize(api, call, Some(command.action)).await?;
-    let context = caller::condition_keys(call, &directory(&config), &identity.principal);
+    let context = caller::condition_keys(call, &iam_directory(&config), &identity.principal);
     if !command.additional_actions.is_empty() && !iam::may_use_iam(call) {
-        let message =
-            "Temporary credentials of a user or federated session cannot manage users. Use an access key or a role.";
+        let message = "Temporary credentials of a user or federated session cannot manage users. Use an access key or a role.";
         return Err(ApiError::new("AccessDenied", 403, message));
     }
     for action in command.additional_actions {
         caller::authorize(call, &identity, action, "*", &context)?;
     }
-    let caller = Caller {
+    let caller = CallerPermissions {
         // Temporary credentials of the root user do not count as root, so that they cannot be used
         // to obtain permanent credentials.
         is_root: identity.principal.kind == PrincipalKind::Root && call.session.is_none(),
-        may_see_requests: caller::evaluate_identity(
+        may_read_audit_log: caller::evaluate_identity_policies(
             &identity,
             GET_AUDIT_LOG,
             CLUSTER_ARN,
@@ -215,20 +214,25 @@ async fn run_command(
     };
     let events = api
         .admin
-        .command_slots
+        .command_limiter
         .start(command, caller, &call.request_context)?;
     let accepted_types = parts
         .headers
         .get(ACCEPT)
         .and_then(|value| value.to_str().ok());
-    if accepted_types.is_some_and(|types| types.contains(commands::EVENT_STREAM)) {
+    if accepted_types.is_some_and(|types| types.contains(commands::EVENT_STREAM_MEDIA_TYPE)) {
         Ok(command::stream_response(events))
     } else {
         command::result_response(events).await
     }
 }
 
-async fn dispatch(api: &Api, call: &Call, route: Route, body: &[u8]) -> Result<Value, AdminError> {
+async fn dispatch(
+    api: &ApiHandler,
+    call: &Call,
+    route: Route,
+    body: &[u8],
+) -> Result<Value, AdminError> {
     let (config, identity) = authorize(api, call, route.required_action()).await?;
     let admin_handles = || api.backend.admin_handles().ok_or_else(no_cluster_error);
     Ok(match route {
@@ -240,7 +244,7 @@ async fn dispatch(api: &Api, call: &Call, route: Route, body: &[u8]) -> Result<V
                 .await?
         }
         Route::Usage => {
-            cluster::usage(admin_handles()?.metadata, &config, &call.parameters).await?
+            cluster::bucket_usage_page(admin_handles()?.metadata, &config, &call.parameters).await?
         }
         Route::NodeAction(node_id, node_action) => {
             let outcome = node_actions::run(
@@ -261,13 +265,15 @@ async fn dispatch(api: &Api, call: &Call, route: Route, body: &[u8]) -> Result<V
                 .map(|commands| commands.openapi_paths());
             commands::openapi(command_paths.unwrap_or_default())
         }
-        Route::Traffic => process::traffic_metrics(api, &admin_handles()?),
+        Route::TrafficMetrics => process::traffic_metrics(api, &admin_handles()?),
         Route::Audit => process::recent_requests(&api.admin.audit, &call.parameters)?,
         Route::Explain => explain_access(&config, parse_body(body)?)?,
         Route::Permissions => permissions::allowed_actions(api, call, &identity, &config)?,
         Route::UsableBuckets => permissions::usable_buckets(api, call, &identity, &config).await?,
         Route::History => api.admin.history.to_json(&call.parameters)?,
-        Route::Services => services::replicas_and_backups(admin_handles()?.metadata).await?,
+        Route::ReplicasAndBackups => {
+            services::replicas_and_backups(admin_handles()?.metadata).await?
+        }
         Route::Deployment => json!(api.admin.deployment),
     })
 }
@@ -314,10 +320,10 @@ fn parse_limit(
 
 fn describe_caller(call: &Call, identity: &Identity, config: &Arc<Config>) -> Value {
     let principal = &identity.principal;
-    let context = caller::condition_keys(call, &directory(config), principal);
+    let context = caller::condition_keys(call, &iam_directory(config), principal);
     let actions = [GET_CLUSTER, UPDATE_CLUSTER, GET_AUDIT_LOG];
     let allowed_actions = actions.into_iter().filter(|action| {
-        caller::evaluate_identity(identity, action, CLUSTER_ARN, &context).is_allowed
+        caller::evaluate_identity_policies(identity, action, CLUSTER_ARN, &context).is_allowed
     });
     let arn_resource = principal.arn.rsplit(':').next().unwrap_or_default();
     json!({

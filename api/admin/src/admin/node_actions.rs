@@ -71,7 +71,7 @@ async fn execute(
             })
         }
         NodeAction::Remove => node_actions::remove(metadata, node_id).await,
-        NodeAction::Return => node_actions::return_to_service(metadata, node_id).await,
+        NodeAction::ReturnToService => node_actions::return_to_service(metadata, node_id).await,
     };
     action_result.map_err(AdminError::from)
 }

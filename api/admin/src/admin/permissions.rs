@@ -4,14 +4,14 @@
 use super::{CLUSTER_ARN, GET_CLUSTER, invalid_request, parse_limit};
 use crate::call::Call;
 use crate::response::ApiError;
-use crate::{Api, caller, iam};
+use crate::{ApiHandler, caller, iam};
 use serde_json::{Value, json};
 use std::ops::Bound;
 use std::sync::Arc;
 use tenfour_access::Identity;
 use tenfour_metadata_client::api::cluster::Quota;
 use tenfour_metadata_client::api::{Bucket, Config};
-use tenfour_ops::requester::{Probe, directory};
+use tenfour_ops::requester::{Probe, iam_directory};
 use tenfour_types::{BucketId, BucketName};
 use tokio::task::spawn_blocking;
 
@@ -30,15 +30,15 @@ fn is_cluster_action_allowed(
     config: &Config,
     action: &str,
 ) -> bool {
-    let context = caller::condition_keys(call, &directory(config), &identity.principal);
-    caller::evaluate_identity(identity, action, CLUSTER_ARN, &context).is_allowed
+    let context = caller::condition_keys(call, &iam_directory(config), &identity.principal);
+    caller::evaluate_identity_policies(identity, action, CLUSTER_ARN, &context).is_allowed
 }
 
 /// Returns the actions that the caller may perform on the bucket named by the `bucket` parameter.
 /// Without that parameter, returns the caller's IAM and cluster actions, and the actions that are
 /// allowed on at least one bucket.
 pub fn allowed_actions(
-    api: &Api,
+    api: &ApiHandler,
     call: &Call,
     identity: &Arc<Identity>,
     config: &Config,
@@ -84,7 +84,7 @@ pub fn allowed_actions(
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 struct PageCursor {
     last_visible_bucket: Option<BucketName>,
-    hidden_count: usize,
+    hidden_buckets_to_skip: usize,
 }
 
 impl PageCursor {
@@ -93,16 +93,16 @@ impl PageCursor {
         let name = Some(name).filter(|name| !name.is_empty());
         Some(Self {
             last_visible_bucket: name.map(BucketName::new).transpose().ok()?,
-            hidden_count: count.parse().ok()?,
+            hidden_buckets_to_skip: count.parse().ok()?,
         })
     }
 
-    fn token(&self) -> String {
+    fn to_token(&self) -> String {
         let name = self
             .last_visible_bucket
             .as_ref()
             .map_or("", BucketName::as_str);
-        format!("{name}/{}", self.hidden_count)
+        format!("{name}/{}", self.hidden_buckets_to_skip)
     }
 }
 
@@ -115,17 +115,17 @@ fn find_page<'a>(
     is_visible: impl Fn(&Bucket) -> bool,
 ) -> (Vec<Bucket>, Option<PageCursor>) {
     let mut page = Vec::new();
-    for (index, bucket) in buckets.skip(cursor.hidden_count).enumerate() {
+    for (index, bucket) in buckets.skip(cursor.hidden_buckets_to_skip).enumerate() {
         if index == EVALUATED_BUCKETS_MAX {
             return (page, Some(cursor));
         }
         if !is_visible(bucket) {
-            cursor.hidden_count += 1;
+            cursor.hidden_buckets_to_skip += 1;
         } else if page.len() == limit {
             return (
                 page,
                 Some(PageCursor {
-                    hidden_count: 0,
+                    hidden_buckets_to_skip: 0,
                     ..cursor
                 }),
             );
@@ -133,7 +133,7 @@ fn find_page<'a>(
             page.push(bucket.clone());
             cursor = PageCursor {
                 last_visible_bucket: Some(bucket.name.clone()),
-                hidden_count: 0,
+                hidden_buckets_to_skip: 0,
             };
         }
     }
@@ -144,7 +144,7 @@ fn find_page<'a>(
 /// buckets. A bucket's usage is included only for its owner and for callers with
 /// `tenfour:GetCluster`.
 pub async fn usable_buckets(
-    api: &Api,
+    api: &ApiHandler,
     call: &Call,
     identity: &Arc<Identity>,
     config: &Arc<Config>,
@@ -159,10 +159,10 @@ pub async fn usable_buckets(
     })?;
     let prefix = call.parameters.get("prefix").unwrap_or_default().to_owned();
     let can_see_all_buckets = is_cluster_action_allowed(call, identity, config, GET_CLUSTER);
-    let inputs = (config.clone(), call.signer()?.0.clone(), identity.clone());
+    let checker_inputs = (config.clone(), call.signer()?.0.clone(), identity.clone());
     // Evaluating the policies of thousands of buckets would stall an async worker.
     let task = spawn_blocking(move || {
-        let (config, requester, identity) = inputs;
+        let (config, requester, identity) = checker_inputs;
         let permission_checker = Probe::new(&config, &requester, identity);
         let start = cursor.last_visible_bucket.clone();
         let start = start.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
@@ -172,7 +172,7 @@ pub async fn usable_buckets(
             .map(|(_, bucket)| bucket);
         let buckets = buckets.filter(|bucket| bucket.name.as_str().starts_with(&prefix));
         find_page(buckets, cursor, limit, |bucket| {
-            can_see_all_buckets || permission_checker.may_use(bucket)
+            can_see_all_buckets || permission_checker.has_non_public_access(bucket)
         })
     });
     let (page, next_cursor) = task
@@ -199,16 +199,16 @@ pub async fn usable_buckets(
             .flatten(),
         None => None,
     };
-    let mut usages = usages.into_iter().flatten();
+    let mut remaining_usages = usages.into_iter().flatten();
     let buckets = page.iter().map(|bucket| {
-        let usage = can_see_usage(bucket).then(|| usages.next()).flatten().map(|usage| {
+        let usage = can_see_usage(bucket).then(|| remaining_usages.next()).flatten().map(|usage| {
             let quota = Quota::from_settings(&config.bucket_settings(bucket.id));
             json!({ "objects": usage.objects, "bytes": usage.bytes, "quota_objects": quota.objects, "quota_bytes": quota.bytes })
         });
         json!({ "name": bucket.name.as_str(), "created_ms": bucket.created_ms, "usage": usage })
     });
     Ok(
-        json!({ "buckets": buckets.collect::<Vec<_>>(), "next": next_cursor.as_ref().map(PageCursor::token) }),
+        json!({ "buckets": buckets.collect::<Vec<_>>(), "next": next_cursor.as_ref().map(PageCursor::to_token) }),
     )
 }
 
@@ -232,7 +232,7 @@ mod tests {
         let (mut listed_buckets, mut next_cursor) = (Vec::new(), Some(PageCursor::default()));
         while let Some(cursor) = next_cursor {
             let start = cursor.last_visible_bucket.clone();
-            assert_eq!(PageCursor::parse(&cursor.token()), Some(cursor.clone()));
+            assert_eq!(PageCursor::parse(&cursor.to_token()), Some(cursor.clone()));
             assert_eq!(
                 start.as_ref(),
                 listed_buckets.last().map(|bucket: &Bucket| &bucket.name)

@@ -1,6 +1,6 @@
 //! Admin endpoints for this gateway's own metrics and recent requests.
 
-use super::super::Api;
+use super::super::ApiHandler;
 use super::super::call::Parameters;
 use super::super::response::ApiError;
 use super::parse_limit;
@@ -14,7 +14,7 @@ use tenfour_ops::counters::RequestLatency;
 const DEFAULT_REQUEST_LIMIT: usize = 200;
 
 /// Returns the gateway's counters and latencies since startup.
-pub fn traffic_metrics(api: &Api, handles: &AdminHandles<'_>) -> Value {
+pub fn traffic_metrics(api: &ApiHandler, handles: &AdminHandles<'_>) -> Value {
     let counters = handles
         .counters
         .snapshot()

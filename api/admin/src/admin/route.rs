@@ -1,7 +1,7 @@
 //! Routes of the admin API, and the permission that each requires.
 
 use super::super::response::ApiError;
-use super::{GET_AUDIT_LOG, GET_CLUSTER, PREFIX, UPDATE_CLUSTER};
+use super::{ADMIN_PATH_PREFIX, GET_AUDIT_LOG, GET_CLUSTER, UPDATE_CLUSTER};
 use hyper::Method;
 use tenfour_types::NodeId;
 
@@ -15,7 +15,7 @@ pub enum Route {
     /// The cluster overview.
     Cluster,
     /// This gateway's metrics.
-    Traffic,
+    TrafficMetrics,
     /// Per-bucket usage.
     Usage,
     /// Recent requests.
@@ -29,7 +29,7 @@ pub enum Route {
     /// Traffic and capacity over time.
     History,
     /// Metadata replicas and backups.
-    Services,
+    ReplicasAndBackups,
     Deployment,
     NodeAction(NodeId, NodeAction),
 }
@@ -46,7 +46,7 @@ pub enum NodeAction {
     /// Remove the node permanently.
     Remove,
     /// Return to service a node that was marked out, that is, excluded from data placement.
-    Return,
+    ReturnToService,
 }
 
 impl NodeAction {
@@ -56,7 +56,7 @@ impl NodeAction {
             "drain" => Self::Drain,
             "replace" => Self::Replace,
             "remove" => Self::Remove,
-            "return" => Self::Return,
+            "return" => Self::ReturnToService,
             _ => return None,
         })
     }
@@ -66,7 +66,7 @@ impl Route {
     pub fn from_request(method: &Method, path: &str) -> Result<Self, ApiError> {
         let (expected_method, route) = Self::for_path(path).ok_or_else(|| {
             let message = format!(
-                "No such endpoint: {path}. See {PREFIX}v1/openapi.json for the endpoints of \
+                "No such endpoint: {path}. See {ADMIN_PATH_PREFIX}v1/openapi.json for the endpoints of \
                  this API."
             );
             ApiError::new("NotFound", 404, message)
@@ -82,20 +82,20 @@ impl Route {
     }
 
     fn for_path(path: &str) -> Option<(Method, Self)> {
-        let endpoint_path = path.strip_prefix(PREFIX)?.strip_prefix("v1/")?;
+        let endpoint_path = path.strip_prefix(ADMIN_PATH_PREFIX)?.strip_prefix("v1/")?;
         let segments: Vec<&str> = endpoint_path.split('/').collect();
         Some(match segments[..] {
             ["whoami"] => (Method::GET, Self::WhoAmI),
             ["openapi.json"] => (Method::GET, Self::OpenApi),
             ["cluster"] => (Method::GET, Self::Cluster),
-            ["traffic"] => (Method::GET, Self::Traffic),
+            ["traffic"] => (Method::GET, Self::TrafficMetrics),
             ["usage"] => (Method::GET, Self::Usage),
             ["audit"] => (Method::GET, Self::Audit),
             ["explain"] => (Method::POST, Self::Explain),
             ["permissions"] => (Method::GET, Self::Permissions),
             ["usable-buckets"] => (Method::GET, Self::UsableBuckets),
             ["history"] => (Method::GET, Self::History),
-            ["services"] => (Method::GET, Self::Services),
+            ["services"] => (Method::GET, Self::ReplicasAndBackups),
             ["deployment"] => (Method::GET, Self::Deployment),
             ["nodes", node, action] => (
                 Method::POST,
@@ -111,11 +111,11 @@ impl Route {
         match self {
             Self::WhoAmI | Self::OpenApi | Self::Permissions | Self::UsableBuckets => None,
             Self::Cluster
-            | Self::Traffic
+            | Self::TrafficMetrics
             | Self::Usage
             | Self::Explain
             | Self::History
-            | Self::Services
+            | Self::ReplicasAndBackups
             | Self::Deployment => Some(GET_CLUSTER),
             Self::Audit => Some(GET_AUDIT_LOG),
             Self::NodeAction(..) => Some(UPDATE_CLUSTER),

@@ -42,12 +42,12 @@ pub async fn replicas_and_backups(metadata: &Metadata) -> Result<Value, ApiError
 fn replicas_json(status: &MetadataStatus) -> Vec<Value> {
     let responding_replicas = status.replicas.iter().map(|(address, replica)| {
         let groups = replica.groups.iter().map(|group| {
-            let leader_view = status.group(group.group).unwrap_or(group);
+            let authoritative_status = status.group(group.group).unwrap_or(group);
             json!({
                 "group": group.group.0,
                 "leader": status.leader(group.group) == Some(replica.replica),
-                "voter": leader_view.voters.contains(&replica.replica),
-                "entries_behind": leader_view.applied_index.saturating_sub(group.applied_index),
+                "voter": authoritative_status.voters.contains(&replica.replica),
+                "entries_behind": authoritative_status.applied_index.saturating_sub(group.applied_index),
             })
         });
         json!({ "id": replica.replica, "address": address.to_string(), "groups": groups.collect::<Vec<_>>() })

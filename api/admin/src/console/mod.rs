@@ -20,7 +20,7 @@ use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, StatusCode};
 use s3s::{Body, HttpResponse};
 use serde_json::json;
-use sign_in::SignIn;
+use sign_in::SignInHandler;
 use tenfour_console::Asset;
 use tenfour_s3::HttpConfig;
 use tenfour_s3::query::Query;
@@ -55,14 +55,14 @@ pub struct ConsoleConfig {
     /// The public S3 port, used in the links that the console creates for sharing objects.
     pub s3_port: u16,
     /// Identity providers that users may sign in with, as an alternative to access keys.
-    pub sign_in: Vec<SignInConfig>,
+    pub sign_in_providers: Vec<SignInConfig>,
 }
 
 /// Serves the console's pages and sign-in flow.
 pub(crate) struct Console {
     /// JSON with the settings that the console page needs before sign-in.
-    bootstrap_json: String,
-    sign_in: SignIn,
+    pre_sign_in_json: String,
+    sign_in: SignInHandler,
 }
 
 impl Console {
@@ -70,11 +70,11 @@ impl Console {
         let to_provider_json = |provider: &SignInConfig| json!({ "name": provider.name, "url": provider.url, "role_arn": provider.role_arn });
         let bootstrap_json = json!({
             "region": http_config.region, "s3": { "port": config.s3_port, "tls": http_config.tls.is_some() },
-            "providers": config.sign_in.iter().map(to_provider_json).collect::<Vec<_>>(),
+            "providers": config.sign_in_providers.iter().map(to_provider_json).collect::<Vec<_>>(),
         });
         Self {
-            bootstrap_json: bootstrap_json.to_string(),
-            sign_in: SignIn::new(&config.sign_in, issuers),
+            pre_sign_in_json: bootstrap_json.to_string(),
+            sign_in: SignInHandler::new(&config.sign_in_providers, issuers),
         }
     }
 
@@ -83,7 +83,7 @@ impl Console {
     /// caller handles. `is_tls` says whether the browser used TLS.
     pub async fn serve_page(&self, parts: &Parts, is_tls: bool) -> Option<HttpResponse> {
         let path = parts.uri.path();
-        if is_browser_at_root(parts) || path == PAGES_PREFIX.trim_end_matches('/') {
+        if is_browser_request_for_root(parts) || path == PAGES_PREFIX.trim_end_matches('/') {
             return Some(redirect(PAGES_PREFIX));
         }
         let Some(page_path) = path.strip_prefix(PAGES_PREFIX) else {
@@ -104,7 +104,7 @@ impl Console {
         }
         let mut response = match page_path {
             "sign-in" => {
-                let mut response = HttpResponse::new(Body::from(self.bootstrap_json.clone()));
+                let mut response = HttpResponse::new(Body::from(self.pre_sign_in_json.clone()));
                 response
                     .headers_mut()
                     .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
@@ -135,7 +135,7 @@ impl Console {
 
 /// Whether a user opened the server's root URL in a browser. A ListBuckets request has the same
 /// path, but is signed and does not accept HTML.
-fn is_browser_at_root(parts: &Parts) -> bool {
+fn is_browser_request_for_root(parts: &Parts) -> bool {
     let accepts_html = |value: &HeaderValue| {
         value
             .to_str()
@@ -219,14 +219,14 @@ mod tests {
     use hyper::Request;
 
     #[test]
-    fn browsers_get_console_and_clients_get_bucket_list() {
+    fn only_unsigned_browser_requests_for_root_are_redirected() {
         let is_redirected = |uri: &str, headers: &[(&str, &str)]| {
             let request = headers
                 .iter()
                 .fold(Request::get(uri), |request, (name, value)| {
                     request.header(*name, *value)
                 });
-            is_browser_at_root(&request.body(()).unwrap().into_parts().0)
+            is_browser_request_for_root(&request.body(()).unwrap().into_parts().0)
         };
         let browser_accept = ("accept", "text/html,application/xhtml+xml,*/*;q=0.8");
         assert!(is_redirected("/", &[browser_accept]));

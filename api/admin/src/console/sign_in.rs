@@ -37,13 +37,13 @@ pub struct SignInConfig {
 }
 
 /// Redirects browsers to identity providers, and handles the callbacks.
-pub struct SignIn {
+pub struct SignInHandler {
     providers: Vec<SignInConfig>,
     issuers: Issuers,
     request_permits: Semaphore,
 }
 
-impl SignIn {
+impl SignInHandler {
     pub fn new(providers: &[SignInConfig], issuers: Issuers) -> Self {
         Self {
             providers: providers.to_vec(),

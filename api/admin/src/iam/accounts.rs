@@ -48,7 +48,7 @@ pub(super) fn get_summary(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
 
 pub(super) fn list_aliases(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     Ok(Xml::default()
-        .text_members("AccountAliases", ctx.directory.alias())
+        .text_member_list("AccountAliases", ctx.directory.alias())
         .text("IsTruncated", "false"))
 }
 
@@ -76,11 +76,11 @@ pub(super) fn get_password_policy(_: &CallContext<'_>) -> Result<Xml, ApiError> 
 }
 
 pub(super) fn list_saml_providers(_: &CallContext<'_>) -> Result<Xml, ApiError> {
-    Ok(Xml::default().members("SAMLProviderList", []))
+    Ok(Xml::default().member_list("SAMLProviderList", []))
 }
 
 pub(super) fn list_server_certificates(_: &CallContext<'_>) -> Result<Xml, ApiError> {
     Ok(Xml::default()
-        .members("ServerCertificateMetadataList", [])
+        .member_list("ServerCertificateMetadataList", [])
         .text("IsTruncated", "false"))
 }

@@ -3,10 +3,10 @@
 use super::table::OPERATIONS;
 use super::view::{CallContext, GeneratedValues, ResourceKind};
 use crate::call::Call;
-use crate::caller::evaluate_identity;
+use crate::caller::evaluate_identity_policies;
 use tenfour_access::Identity;
 use tenfour_metadata_client::api::Config;
-use tenfour_ops::requester::directory;
+use tenfour_ops::requester::iam_directory;
 
 /// Returns the IAM actions that the caller may perform. The query parameters `user`, `group` and
 /// `role` name the resources on which the actions are checked. They default to the caller, `*` and
@@ -26,10 +26,10 @@ pub fn allowed_actions(call: &Call, identity: &Identity, config: &Config) -> Vec
     };
     let ctx = CallContext {
         call: &call,
-        identity,
-        directory: &directory(config),
+        caller_identity: identity,
+        directory: &iam_directory(config),
         config,
-        generated: &GeneratedValues::new(),
+        generated_values: &GeneratedValues::new(),
     };
     let mut actions = Vec::new();
     for kind in [
@@ -43,11 +43,9 @@ pub fn allowed_actions(call: &Call, identity: &Identity, config: &Config) -> Vec
             .iter()
             .filter(|(_, operation_kind, _)| *operation_kind == kind);
         let candidate_actions = operations.map(|(name, ..)| format!("iam:{name}"));
-        actions.extend(
-            candidate_actions.filter(|action| {
-                evaluate_identity(identity, action, &resource, &context).is_allowed
-            }),
-        );
+        actions.extend(candidate_actions.filter(|action| {
+            evaluate_identity_policies(identity, action, &resource, &context).is_allowed
+        }));
     }
     actions
 }

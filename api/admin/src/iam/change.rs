@@ -2,14 +2,14 @@
 //! computed from the latest revision, and is committed only if that revision is still the latest.
 
 use super::view::{CallContext, GeneratedValues};
-use crate::Api;
+use crate::ApiHandler;
 use crate::call::Call;
 use crate::response::{ApiError, Xml};
 use std::time::Duration;
 use tenfour_access::directory::{Changes, KeyChange};
 use tenfour_metadata_client::api::cluster::IdentityChange;
 use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection, Config, User};
-use tenfour_ops::requester::{Requester, directory};
+use tenfour_ops::requester::{Requester, iam_directory};
 use tenfour_ops::{Backend, OpError};
 use tenfour_types::Scaled as _;
 use tokio::time::timeout;
@@ -17,12 +17,12 @@ use tokio::time::timeout;
 /// Maximum number of attempts to commit a change that conflicts with other gateways' changes.
 const ATTEMPTS_MAX: usize = 10;
 /// How long a change waits for this gateway's earlier changes to finish.
-const QUEUE_TIMEOUT: Duration = Duration::from_secs(20);
+const CHANGE_LOCK_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Runs an operation and commits its changes, if any. Returns once the changes are in effect on all
 /// gateways.
-pub async fn run(
-    api: &Api,
+pub async fn run_and_commit(
+    api: &ApiHandler,
     call: &Call,
     requester: &Requester,
     generated_values: &GeneratedValues,
@@ -34,7 +34,7 @@ pub async fn run(
     // to retry.
     let _guard = match is_mutating {
         true => Some(
-            timeout(QUEUE_TIMEOUT.scaled(), api.change_lock.lock())
+            timeout(CHANGE_LOCK_TIMEOUT.scaled(), api.change_lock.lock())
                 .await
                 .map_err(|_| throttling_error())?,
         ),
@@ -44,13 +44,13 @@ pub async fn run(
         let config = backend.refresh_config().await?;
         let identity = requester.identity(&config).map_err(OpError::from)?;
         let (change, response) = {
-            let directory = directory(&config);
+            let directory = iam_directory(&config);
             let ctx = CallContext {
                 call,
-                identity: &identity,
+                caller_identity: &identity,
                 directory: &directory,
                 config: &config,
-                generated: generated_values,
+                generated_values,
             };
             let (changes, response) = operation(&ctx)?;
             match changes {
@@ -104,7 +104,7 @@ async fn submit(backend: &dyn Backend, mut change: IdentityChange) -> Result<boo
         if !is_applied(&change, &config) {
             return Ok(false);
         }
-        change.revision = config.identities.revision;
+        change.expected_revision = config.identities.revision;
     }
     Err(throttling_error())
 }
@@ -133,13 +133,13 @@ fn to_identity_change(
     generated_values: &GeneratedValues,
 ) -> IdentityChange {
     let mut identity_change = IdentityChange {
-        revision: config.identities.revision,
+        expected_revision: config.identities.revision,
         documents: changes.documents,
         ..IdentityChange::default()
     };
-    for (access_key, key_change) in changes.keys {
+    for (access_key, key_change) in changes.access_keys {
         let existing_user = || config.users.get(&access_key).cloned();
-        let user = match key_change {
+        let key_record = match key_change {
             KeyChange::Create(name) => Some(User {
                 access_key: access_key.clone(),
                 secret_key: generated_values.secret_key.clone(),
@@ -148,7 +148,7 @@ fn to_identity_change(
                 root: false,
             }),
             KeyChange::SetEnabled(enabled) => existing_user().map(|user| User { enabled, ..user }),
-            KeyChange::Rename(display_name) => existing_user().map(|user| User {
+            KeyChange::RenameUser(display_name) => existing_user().map(|user| User {
                 display_name,
                 ..user
             }),
@@ -159,8 +159,8 @@ fn to_identity_change(
                 ..user
             }),
         };
-        match user {
-            Some(user) => identity_change.put_users.push(user),
+        match key_record {
+            Some(key_record) => identity_change.put_users.push(key_record),
             None => identity_change.removed_users.push(access_key),
         }
     }

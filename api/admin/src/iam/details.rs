@@ -7,7 +7,7 @@ use crate::response::{ApiError, Xml};
 use tenfour_access::directory::{Document as _, Group, ManagedPolicy, PolicySet, Role, User};
 
 /// Each `Filter` value, with the name of the response element that lists its items.
-const FILTER_KINDS: [(&str, &str); 5] = [
+const FILTERS_AND_LIST_ELEMENTS: [(&str, &str); 5] = [
     ("User", "UserDetailList"),
     ("Group", "GroupDetailList"),
     ("Role", "RoleDetailList"),
@@ -24,11 +24,12 @@ enum Item<'a> {
 
 pub(super) fn get_authorization_details(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     let requested_kinds = ctx.call.parameters.list("Filter");
-    if let Some(unknown_kind) = requested_kinds
-        .iter()
-        .find(|requested_kind| !FILTER_KINDS.iter().any(|(kind, _)| kind == *requested_kind))
-    {
-        let valid_kinds = FILTER_KINDS.map(|(kind, _)| kind).join(", ");
+    if let Some(unknown_kind) = requested_kinds.iter().find(|requested_kind| {
+        !FILTERS_AND_LIST_ELEMENTS
+            .iter()
+            .any(|(kind, _)| kind == *requested_kind)
+    }) {
+        let valid_kinds = FILTERS_AND_LIST_ELEMENTS.map(|(kind, _)| kind).join(", ");
         let message = format!(
             "Value '{unknown_kind}' at 'filter' failed to satisfy constraint: must be one of \
              {valid_kinds}"
@@ -36,7 +37,7 @@ pub(super) fn get_authorization_details(ctx: &CallContext<'_>) -> Result<Xml, Ap
         return Err(ApiError::new("ValidationError", 400, message));
     }
     let directory = ctx.directory;
-    let policy_kind_index = |policy: &ManagedPolicy| if policy.is_builtin { 4 } else { 3 };
+    let policy_filter_index = |policy: &ManagedPolicy| if policy.is_builtin { 4 } else { 3 };
     let users = directory
         .users()
         .map(|user| (0, user.arn(), Item::User(user)));
@@ -48,14 +49,15 @@ pub(super) fn get_authorization_details(ctx: &CallContext<'_>) -> Result<Xml, Ap
         .map(|role| (2, role.arn(), Item::Role(role)));
     let policies = directory.all_managed_policies().map(|policy| {
         (
-            policy_kind_index(policy),
+            policy_filter_index(policy),
             policy.arn(),
             Item::Policy(policy),
         )
     });
     let items = users.chain(groups).chain(roles).chain(policies);
     let is_requested = |kind_index: usize| {
-        requested_kinds.is_empty() || requested_kinds.contains(&FILTER_KINDS[kind_index].0)
+        requested_kinds.is_empty()
+            || requested_kinds.contains(&FILTERS_AND_LIST_ELEMENTS[kind_index].0)
     };
     let items = items.filter(|(kind_index, ..)| is_requested(*kind_index));
     let items = items.map(|(kind_index, arn, item)| (format!("{kind_index}{arn}"), item));
@@ -70,11 +72,11 @@ pub(super) fn get_authorization_details(ctx: &CallContext<'_>) -> Result<Xml, Ap
         };
         members_by_list[list_index].push(xml);
     }
-    let lists_xml = FILTER_KINDS
+    let lists_xml = FILTERS_AND_LIST_ELEMENTS
         .iter()
         .zip(members_by_list)
         .fold(Xml::default(), |xml, ((_, element_name), list)| {
-            xml.members(element_name, list)
+            xml.member_list(element_name, list)
         });
     Ok(lists_xml.append(pagination_xml))
 }
@@ -83,11 +85,11 @@ fn render_policy_set(policy_set: &PolicySet, inline_list_name: &str) -> Xml {
     let inline_policies = policy_set.inline.iter().map(|(name, document)| {
         Xml::default()
             .text("PolicyName", name)
-            .text("PolicyDocument", render::document(document))
+            .text("PolicyDocument", render::encode_document(document))
     });
     Xml::default()
-        .members(inline_list_name, inline_policies)
-        .members(
+        .member_list(inline_list_name, inline_policies)
+        .member_list(
             "AttachedManagedPolicies",
             policy_set
                 .attached
@@ -103,7 +105,7 @@ fn render_user(ctx: &CallContext<'_>, user: &User) -> Xml {
         .map(|group| group.entity.name.as_str());
     render::user_details(user)
         .append(render_policy_set(&user.rights, "UserPolicyList"))
-        .text_members("GroupList", group_names)
+        .text_member_list("GroupList", group_names)
 }
 
 fn render_group(group: &Group) -> Xml {
@@ -113,14 +115,14 @@ fn render_group(group: &Group) -> Xml {
 fn render_role(role: &Role) -> Xml {
     render::role_details(role)
         .append(render_policy_set(&role.rights, "RolePolicyList"))
-        .members("InstanceProfileList", [])
+        .member_list("InstanceProfileList", [])
 }
 
 fn render_managed_policy(ctx: &CallContext<'_>, policy: &ManagedPolicy) -> Xml {
     let versions = policy.versions.iter().rev().map(|(number, version)| {
         Xml::default()
-            .text("Document", render::document(&version.text))
+            .text("Document", render::encode_document(&version.text))
             .append(render::policy_version(policy, *number, version))
     });
-    render::policy_details(ctx.directory, policy).members("PolicyVersionList", versions)
+    render::policy_details(ctx.directory, policy).member_list("PolicyVersionList", versions)
 }

@@ -8,9 +8,10 @@ use crate::response::{ApiError, Xml};
 use tenfour_access::directory::Document as _;
 
 pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
-    let (changes, group) = ctx
-        .directory
-        .create_group(ctx.entity_spec("GroupName")?, &ctx.generated.creation)?;
+    let (changes, group) = ctx.directory.create_group(
+        ctx.entity_spec("GroupName")?,
+        &ctx.generated_values.creation,
+    )?;
     Ok((
         changes,
         Xml::default().element("Group", render::group(&group)),

@@ -7,7 +7,7 @@ use super::users;
 use super::view::CallContext;
 use crate::call::Call;
 use crate::response::{ApiError, Xml};
-use tenfour_access::directory::KeyView;
+use tenfour_access::directory::AccessKeyInfo;
 use tenfour_ops::{Backend, key_usage};
 
 pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
@@ -17,13 +17,13 @@ pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
         return Err(ApiError::new("LimitExceeded", 409, message));
     }
     let user = users::requested_user(ctx)?;
-    let generated_values = ctx.generated;
+    let generated_values = ctx.generated_values;
     let changes = ctx.directory.create_key(
         &user.entity.name,
         &generated_values.access_key,
         &generated_values.creation,
     )?;
-    let key = KeyView {
+    let key = AccessKeyInfo {
         access_key: &generated_values.access_key,
         is_enabled: true,
         created_s: generated_values.creation.now_s,
@@ -34,7 +34,7 @@ pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
 }
 
 pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let render_keys = |user_name, keys: Vec<KeyView<'_>>| {
+    let render_keys = |user_name, keys: Vec<AccessKeyInfo<'_>>| {
         let keys = keys.into_iter().map(|key| (key.access_key, key));
         render_page(ctx, "AccessKeyMetadata", keys, |key| {
             render::key(user_name, key)
@@ -71,11 +71,11 @@ pub(super) fn update(ctx: &CallContext<'_>) -> ChangeResult {
 }
 
 pub(super) fn delete(ctx: &CallContext<'_>) -> ChangeResult {
-    let key = ctx.required("AccessKeyId")?;
-    let owns_buckets = !ctx.config.buckets_owned_by(key).is_empty();
+    let access_key_id = ctx.required("AccessKeyId")?;
+    let key_owns_buckets = !ctx.config.buckets_owned_by(access_key_id).is_empty();
     Ok((
         ctx.directory
-            .remove_key(key_owner_name(ctx)?, key, owns_buckets)?,
+            .remove_key(key_owner_name(ctx)?, access_key_id, key_owns_buckets)?,
         Xml::default(),
     ))
 }
@@ -94,22 +94,22 @@ fn key_owner_name<'a>(ctx: &CallContext<'a>) -> Result<&'a str, ApiError> {
 /// `GetAccessKeyLastUsed`: checks that the access key exists, and returns the name of its user.
 /// [`append_last_use`] adds the rest of the response.
 pub(super) fn get_last_used(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let key = ctx.required("AccessKeyId")?;
+    let access_key_id = ctx.required("AccessKeyId")?;
     let user_name = ctx
         .directory
-        .user_for_key(key)
-        .filter(|user| !user.is_retired_key(key))
+        .user_for_key(access_key_id)
+        .filter(|user| !user.is_retired_key(access_key_id))
         .map(|user| user.entity.name.as_str());
     if user_name.is_none()
         && !ctx
             .directory
             .root_keys()
-            .any(|root_key| root_key.access_key == key)
+            .any(|root_key| root_key.access_key == access_key_id)
     {
-        let message = format!("The Access Key with id {key} cannot be found.");
+        let message = format!("The Access Key with id {access_key_id} cannot be found.");
         return Err(ApiError::new("NoSuchEntity", 404, message));
     }
-    Ok(Xml::default().optional_text("UserName", user_name))
+    Ok(Xml::default().optional_text_element("UserName", user_name))
 }
 
 /// Adds the time, service and region of the access key's last use to the response.
@@ -118,16 +118,16 @@ pub(super) async fn append_last_use(
     call: &Call,
     response: Xml,
 ) -> Result<Xml, ApiError> {
-    let key_use =
+    let last_use =
         key_usage::fetch_last_use(backend, call.parameters.required("AccessKeyId")?).await?;
-    let last_use_xml = match key_use {
-        Some(key_use) => Xml::default()
+    let last_use_xml = match last_use {
+        Some(last_use) => Xml::default()
             .text(
                 "LastUsedDate",
-                render::format_date(key_use.used_at_ms / 1000),
+                render::format_date(last_use.used_at_ms / 1000),
             )
-            .text("ServiceName", key_use.service)
-            .text("Region", key_use.region),
+            .text("ServiceName", last_use.service)
+            .text("Region", last_use.region),
         // Matches the AWS response for a key that was never used.
         None => Xml::default()
             .text("ServiceName", "N/A")

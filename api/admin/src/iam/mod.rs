@@ -26,7 +26,7 @@ pub use allowed::allowed_actions;
 use crate::call::Call;
 use crate::response::{ApiError, Xml};
 use crate::signature::unknown_key_error;
-use crate::{Api, caller};
+use crate::{ApiHandler, caller};
 use tenfour_access::session::SessionSubject;
 use view::{CallContext, GeneratedValues, ResourceKind};
 
@@ -53,7 +53,7 @@ pub fn may_use_iam(call: &Call) -> bool {
 }
 
 /// Handles an IAM call.
-pub async fn handle(api: &Api, call: &Call) -> Result<Xml, ApiError> {
+pub async fn handle(api: &ApiHandler, call: &Call) -> Result<Xml, ApiError> {
     let (requester, _) = call.signer()?;
     if !may_use_iam(call) {
         return Err(unknown_key_error());
@@ -71,7 +71,7 @@ pub async fn handle(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     let generated_values = GeneratedValues::new();
     let operation = |ctx: &CallContext<'_>| {
         authorize(ctx, *resource_kind, &ctx.resource_arn(*resource_kind))?;
-        if let Some(new_arn) = ctx.renamed_arn() {
+        if let Some(new_arn) = ctx.arn_after_rename() {
             authorize(ctx, *resource_kind, &new_arn)?;
         }
         match handler {
@@ -82,7 +82,7 @@ pub async fn handle(api: &Api, call: &Call) -> Result<Xml, ApiError> {
         }
     };
     let is_mutating = matches!(handler, Handler::Change(_));
-    let response = change::run(
+    let response = change::run_and_commit(
         api,
         call,
         requester,
@@ -107,7 +107,7 @@ fn authorize(
     let action = format!("iam:{}", ctx.call.action);
     caller::authorize(
         ctx.call,
-        ctx.identity,
+        ctx.caller_identity,
         &action,
         resource_arn,
         &ctx.condition_context(resource_kind),

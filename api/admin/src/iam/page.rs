@@ -18,7 +18,7 @@ pub fn render_page<T>(
 ) -> Result<Xml, ApiError> {
     let (items, pagination_xml) = paginate(ctx, items)?;
     Ok(Xml::default()
-        .members(list_name, items.into_iter().map(render))
+        .member_list(list_name, items.into_iter().map(render))
         .append(pagination_xml))
 }
 
@@ -54,7 +54,7 @@ pub fn paginate<T>(
         .filter(|_| is_truncated);
     let pagination_xml = Xml::default()
         .text("IsTruncated", is_truncated.to_string())
-        .optional_text("Marker", next_marker);
+        .optional_text_element("Marker", next_marker);
     Ok((
         remaining_items.into_iter().map(|(_, item)| item).collect(),
         pagination_xml,

@@ -40,7 +40,7 @@ pub(super) fn get(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     let response = Xml::default()
         .text(element_name, holder_name)
         .text("PolicyName", name);
-    Ok(response.text("PolicyDocument", render::document(document)))
+    Ok(response.text("PolicyDocument", render::encode_document(document)))
 }
 
 pub(super) fn delete(ctx: &CallContext<'_>) -> ChangeResult {
@@ -55,7 +55,7 @@ pub(super) fn delete(ctx: &CallContext<'_>) -> ChangeResult {
 pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     let names = ctx
         .directory
-        .permissions(policy_holder(ctx)?)?
+        .policy_set_of(policy_holder(ctx)?)?
         .inline
         .keys();
     render_page(
@@ -85,7 +85,7 @@ pub(super) fn detach(ctx: &CallContext<'_>) -> ChangeResult {
 pub(super) fn list_attached(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     let arns = ctx
         .directory
-        .permissions(policy_holder(ctx)?)?
+        .policy_set_of(policy_holder(ctx)?)?
         .attached
         .iter();
     render_page(

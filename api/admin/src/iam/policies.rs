@@ -16,7 +16,7 @@ pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
     let spec = ctx.entity_spec("PolicyName")?;
     let (changes, policy) =
         ctx.directory
-            .create_policy(spec, description, document, &ctx.generated.creation)?;
+            .create_policy(spec, description, document, &ctx.generated_values.creation)?;
     Ok((
         changes,
         Xml::default().element("Policy", render::policy_details(ctx.directory, &policy)),
@@ -74,15 +74,18 @@ fn parse_version_number(ctx: &CallContext<'_>) -> Result<u32, ApiError> {
 pub(super) fn create_version(ctx: &CallContext<'_>) -> ChangeResult {
     let (arn, document) = (ctx.required("PolicyArn")?, ctx.required("PolicyDocument")?);
     let is_default = ctx.get("SetAsDefault") == Some("true");
-    let (changes, version_number) =
-        ctx.directory
-            .add_policy_version(arn, document, is_default, &ctx.generated.creation)?;
+    let (changes, version_number) = ctx.directory.add_policy_version(
+        arn,
+        document,
+        is_default,
+        &ctx.generated_values.creation,
+    )?;
     let xml = Xml::default()
         .text("VersionId", render::version(version_number))
         .text("IsDefaultVersion", is_default.to_string())
         .text(
             "CreateDate",
-            render::format_date(ctx.generated.creation.now_s),
+            render::format_date(ctx.generated_values.creation.now_s),
         );
     Ok((changes, Xml::default().element("PolicyVersion", xml)))
 }
@@ -93,7 +96,7 @@ pub(super) fn get_version(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
         .versions
         .get(&version_number)
         .ok_or_else(|| no_such_version_error(&policy.arn(), version_number))?;
-    let xml = Xml::default().text("Document", render::document(&version.text));
+    let xml = Xml::default().text("Document", render::encode_document(&version.text));
     Ok(Xml::default().element(
         "PolicyVersion",
         xml.append(render::policy_version(policy, version_number, version)),
@@ -107,7 +110,7 @@ pub(super) fn list_versions(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     let versions_xml = versions
         .map(|(version_number, version)| render::policy_version(policy, *version_number, version));
     Ok(Xml::default()
-        .members("Versions", versions_xml)
+        .member_list("Versions", versions_xml)
         .text("IsTruncated", "false"))
 }
 
@@ -117,7 +120,7 @@ pub(super) fn set_default_version(ctx: &CallContext<'_>) -> ChangeResult {
         ctx.directory.set_default_policy_version(
             arn,
             parse_version_number(ctx)?,
-            &ctx.generated.creation,
+            &ctx.generated_values.creation,
         )?,
         Xml::default(),
     ))
@@ -136,7 +139,7 @@ pub(super) fn tag(ctx: &CallContext<'_>) -> ChangeResult {
     let arn = ctx.required("PolicyArn")?;
     Ok((
         ctx.directory
-            .tag_policy(arn, |existing_tags| existing_tags.extend(tags))?,
+            .update_policy_tags(arn, |existing_tags| existing_tags.extend(tags))?,
         Xml::default(),
     ))
 }
@@ -144,7 +147,7 @@ pub(super) fn tag(ctx: &CallContext<'_>) -> ChangeResult {
 pub(super) fn untag(ctx: &CallContext<'_>) -> ChangeResult {
     let tag_keys = ctx.call.parameters.list("TagKeys");
     let arn = ctx.required("PolicyArn")?;
-    let changes = ctx.directory.tag_policy(arn, |existing_tags| {
+    let changes = ctx.directory.update_policy_tags(arn, |existing_tags| {
         existing_tags.retain(|key, _| !tag_keys.contains(&key.as_str()));
     })?;
     Ok((changes, Xml::default()))
@@ -189,15 +192,15 @@ pub(super) fn list_entities(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
         is_requested("Role") && uses_policy(&role.rights.attached, role.boundary.as_ref())
     });
     Ok(Xml::default()
-        .members(
+        .member_list(
             "PolicyGroups",
             groups.map(|group| render_entity("Group", &group.entity)),
         )
-        .members(
+        .member_list(
             "PolicyUsers",
             users.map(|user| render_entity("User", &user.entity)),
         )
-        .members(
+        .member_list(
             "PolicyRoles",
             roles.map(|role| render_entity("Role", &role.entity)),
         )

@@ -34,7 +34,7 @@ pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
         list_parameter_as_set(ctx, "ClientIDList"),
         requested_thumbprints(ctx),
         ctx.tags()?,
-        &ctx.generated.creation,
+        &ctx.generated_values.creation,
     )?;
     let response = Xml::default().text("OpenIDConnectProviderArn", provider.arn());
     let tags = render::tags(&provider.tags).collect::<Vec<_>>();
@@ -43,7 +43,7 @@ pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
         if tags.is_empty() {
             response
         } else {
-            response.members("Tags", tags)
+            response.member_list("Tags", tags)
         },
     ))
 }
@@ -52,10 +52,10 @@ pub(super) fn get(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     let provider = ctx.directory.provider(provider_arn(ctx)?)?;
     Ok(Xml::default()
         .text("Url", &provider.name)
-        .text_members("ClientIDList", &provider.client_ids)
-        .text_members("ThumbprintList", &provider.thumbprints)
+        .text_member_list("ClientIDList", &provider.client_ids)
+        .text_member_list("ThumbprintList", &provider.thumbprints)
         .text("CreateDate", render::format_date(provider.created_s))
-        .members("Tags", render::tags(&provider.tags)))
+        .member_list("Tags", render::tags(&provider.tags)))
 }
 
 pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
@@ -63,7 +63,7 @@ pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
         .directory
         .providers()
         .map(|provider| Xml::default().text("Arn", provider.arn()));
-    Ok(Xml::default().members("OpenIDConnectProviderList", arn_elements))
+    Ok(Xml::default().member_list("OpenIDConnectProviderList", arn_elements))
 }
 
 pub(super) fn delete(ctx: &CallContext<'_>) -> ChangeResult {

@@ -4,7 +4,7 @@ use crate::response::Xml;
 use std::collections::BTreeMap;
 use tenfour_access::Directory;
 use tenfour_access::directory::{
-    Document as _, Entity, Group, KeyView, ManagedPolicy, PolicyVersion, Role, User,
+    AccessKeyInfo, Document as _, Entity, Group, ManagedPolicy, PolicyVersion, Role, User,
 };
 use tenfour_ops::dates::iso_date;
 use tenfour_s3::query::percent_encode;
@@ -15,7 +15,7 @@ pub fn format_date(unix_time_s: u64) -> String {
 }
 
 /// Percent-encodes a policy document, as IAM does.
-pub fn document(text: &str) -> String {
+pub fn encode_document(text: &str) -> String {
     percent_encode(text).replace('/', "%2F")
 }
 
@@ -32,11 +32,11 @@ pub fn tags(tags: &BTreeMap<String, String>) -> impl Iterator<Item = Xml> {
     tags.iter().map(tag)
 }
 
-fn with_tags(xml: Xml, entity: &Entity) -> Xml {
+fn append_tags(xml: Xml, entity: &Entity) -> Xml {
     if entity.tags.is_empty() {
         xml
     } else {
-        xml.members("Tags", tags(&entity.tags))
+        xml.member_list("Tags", tags(&entity.tags))
     }
 }
 
@@ -60,7 +60,7 @@ pub fn user(user: &User) -> Xml {
 
 /// Renders a user with its permissions boundary and tags.
 pub fn user_details(stored_user: &User) -> Xml {
-    with_tags(
+    append_tags(
         append_boundary(user(stored_user), stored_user.boundary.as_ref()),
         &stored_user.entity,
     )
@@ -83,14 +83,14 @@ pub fn role(role: &Role) -> Xml {
         .text("RoleId", &role.entity.id)
         .text("Arn", role.arn())
         .text("CreateDate", format_date(role.entity.created_s))
-        .text("AssumeRolePolicyDocument", document(&role.trust))
-        .optional_text("Description", role.description.as_ref())
+        .text("AssumeRolePolicyDocument", encode_document(&role.trust))
+        .optional_text_element("Description", role.description.as_ref())
         .text("MaxSessionDuration", role.session_s_max.to_string())
 }
 
 /// Renders a role with its permissions boundary and tags.
 pub fn role_details(stored_role: &Role) -> Xml {
-    with_tags(
+    append_tags(
         append_boundary(role(stored_role), stored_role.boundary.as_ref()),
         &stored_role.entity,
     )
@@ -119,8 +119,8 @@ pub fn policy(directory: &Directory, policy: &ManagedPolicy) -> Xml {
 /// Renders a managed policy with its description and tags.
 pub fn policy_details(directory: &Directory, stored_policy: &ManagedPolicy) -> Xml {
     let xml = policy(directory, stored_policy)
-        .optional_text("Description", stored_policy.description.as_ref());
-    with_tags(xml, &stored_policy.entity)
+        .optional_text_element("Description", stored_policy.description.as_ref());
+    append_tags(xml, &stored_policy.entity)
 }
 
 /// Renders a policy version, without its document.
@@ -139,9 +139,9 @@ pub fn attached_policy(arn: &str) -> Xml {
 }
 
 /// Renders an access key, without its secret.
-pub fn key(user_name: Option<&str>, key: KeyView<'_>) -> Xml {
+pub fn key(user_name: Option<&str>, key: AccessKeyInfo<'_>) -> Xml {
     Xml::default()
-        .optional_text("UserName", user_name)
+        .optional_text_element("UserName", user_name)
         .text("AccessKeyId", key.access_key)
         .text("Status", if key.is_enabled { "Active" } else { "Inactive" })
         .text("CreateDate", format_date(key.created_s))

@@ -32,7 +32,7 @@ pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
     let spec = ctx.entity_spec("RoleName")?;
     let (changes, role) =
         ctx.directory
-            .create_role(spec, boundary, role_update, &ctx.generated.creation)?;
+            .create_role(spec, boundary, role_update, &ctx.generated_values.creation)?;
     Ok((
         changes,
         Xml::default().element("Role", render::role_details(&role)),
@@ -68,7 +68,7 @@ pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
 }
 
 pub(super) fn update(ctx: &CallContext<'_>) -> ChangeResult {
-    let description = ctx.call.parameters.get_raw("Description");
+    let description = ctx.call.parameters.get_allowing_empty("Description");
     let role_update = RoleUpdate {
         description,
         max_session_duration_s: parse_max_session_duration_s(ctx)?,
@@ -84,7 +84,7 @@ pub(super) fn update(ctx: &CallContext<'_>) -> ChangeResult {
 pub(super) fn update_description(ctx: &CallContext<'_>) -> ChangeResult {
     let (name, description) = (
         ctx.required("RoleName")?,
-        ctx.call.parameters.get_raw("Description"),
+        ctx.call.parameters.get_allowing_empty("Description"),
     );
     let mut role = ctx.directory.role(name)?.clone();
     let role_update = RoleUpdate {
@@ -124,7 +124,7 @@ pub(super) fn tag(ctx: &CallContext<'_>) -> ChangeResult {
     let tags = ctx.tags()?;
     Ok((
         ctx.directory
-            .tag_role(ctx.required("RoleName")?, |existing_tags| {
+            .update_role_tags(ctx.required("RoleName")?, |existing_tags| {
                 existing_tags.extend(tags);
             })?,
         Xml::default(),
@@ -134,7 +134,7 @@ pub(super) fn tag(ctx: &CallContext<'_>) -> ChangeResult {
 pub(super) fn untag(ctx: &CallContext<'_>) -> ChangeResult {
     let tag_keys = ctx.call.parameters.list("TagKeys");
     let name = ctx.required("RoleName")?;
-    let changes = ctx.directory.tag_role(name, |existing_tags| {
+    let changes = ctx.directory.update_role_tags(name, |existing_tags| {
         existing_tags.retain(|key, _| !tag_keys.contains(&key.as_str()));
     })?;
     Ok((changes, Xml::default()))
@@ -174,6 +174,6 @@ pub(super) fn list_instance_profiles(ctx: &CallContext<'_>) -> Result<Xml, ApiEr
         requested_role(ctx)?;
     }
     Ok(Xml::default()
-        .members("InstanceProfiles", [])
+        .member_list("InstanceProfiles", [])
         .text("IsTruncated", "false"))
 }

@@ -1,7 +1,7 @@
 //! `SimulatePrincipalPolicy`: reports whether a principal's policies would allow the given actions,
 //! without performing them.
 
-use super::view::{CallContext, policy_source};
+use super::view::{CallContext, parse_policy_source_arn};
 use crate::response::{ApiError, Xml};
 use tenfour_access::{
     ApplicablePolicies, Context, Identity, MatchedStatement, Request, builtin, decide,
@@ -14,7 +14,7 @@ const EVALUATIONS_MAX: usize = 1_000;
 pub(super) fn simulate_principal_policy(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     let identity = ctx
         .directory
-        .identity(policy_source(ctx.required("PolicySourceArn")?))?;
+        .identity(parse_policy_source_arn(ctx.required("PolicySourceArn")?))?;
     let parameters = &ctx.call.parameters;
     let actions = parameters.list("ActionNames");
     let mut resources = parameters.list("ResourceArns");
@@ -51,10 +51,10 @@ pub(super) fn simulate_principal_policy(ctx: &CallContext<'_>) -> Result<Xml, Ap
             .text("EvalActionName", action)
             .text("EvalResourceName", resource)
             .append(render_evaluation_result(&identity, &request))
-            .members("MissingContextValues", [])
+            .member_list("MissingContextValues", [])
     });
     Ok(Xml::default()
-        .members("EvaluationResults", results)
+        .member_list("EvaluationResults", results)
         .text("IsTruncated", "false"))
 }
 
@@ -79,7 +79,7 @@ fn render_evaluation_result(identity: &Identity, request: &Request<'_>) -> Xml {
         (false, true) => ("implicitDeny", allow_statements),
         (false, false) => ("explicitDeny", deny_statements),
     };
-    Xml::default().text("EvalDecision", decision).members(
+    Xml::default().text("EvalDecision", decision).member_list(
         "MatchedStatements",
         statements.iter().map(render_source_policy),
     )

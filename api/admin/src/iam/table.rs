@@ -2,7 +2,7 @@
 
 use super::Handler::{self, Change, Read};
 use super::view::ResourceKind::{
-    self, All, Group, KeyOwner, Policy, PolicySource, Provider, Role, User,
+    self, AccessKeyOwner, All, Group, Policy, PolicySource, Provider, Role, User,
 };
 use super::{
     accounts, details, groups, keys, permissions, policies, providers, roles, simulation, users,
@@ -55,7 +55,11 @@ pub(super) const OPERATIONS: &[(&str, ResourceKind, Handler)] = &[
     ("ListAccessKeys", User, Read(keys::list)),
     ("UpdateAccessKey", User, Change(keys::update)),
     ("DeleteAccessKey", User, Change(keys::delete)),
-    ("GetAccessKeyLastUsed", KeyOwner, Read(keys::get_last_used)),
+    (
+        "GetAccessKeyLastUsed",
+        AccessKeyOwner,
+        Read(keys::get_last_used),
+    ),
     ("CreateGroup", Group, Change(groups::create)),
     ("GetGroup", Group, Read(groups::get)),
     ("ListGroups", All, Read(groups::list)),

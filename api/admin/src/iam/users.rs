@@ -13,7 +13,7 @@ pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
     let (changes, user) = ctx.directory.create_user(
         ctx.entity_spec("UserName")?,
         boundary,
-        &ctx.generated.creation,
+        &ctx.generated_values.creation,
     )?;
     Ok((
         changes,
@@ -27,7 +27,7 @@ pub(super) fn get(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
             .text("Path", "/")
             .text("UserName", "root")
             .text("UserId", tenfour_access::ACCOUNT)
-            .text("Arn", &ctx.identity.principal.arn)
+            .text("Arn", &ctx.caller_identity.principal.arn)
             .text("CreateDate", render::format_date(0));
         return Ok(Xml::default().element("User", root_xml));
     }
@@ -60,7 +60,7 @@ pub(super) fn update(ctx: &CallContext<'_>) -> ChangeResult {
         .directory
         .update_user(name, ctx.get("NewUserName"), ctx.get("NewPath"))?;
     let arn = ctx.directory.user(name)?.arn();
-    if ctx.renamed_arn().is_some_and(|new_arn| new_arn != arn)
+    if ctx.arn_after_rename().is_some_and(|new_arn| new_arn != arn)
         && let Some(policy_label) = find_unbound_deny(ctx.config, &arn)
     {
         let message = format!(
@@ -93,7 +93,7 @@ pub(super) fn tag(ctx: &CallContext<'_>) -> ChangeResult {
     let tags = ctx.tags()?;
     Ok((
         ctx.directory
-            .tag_user(ctx.required("UserName")?, |existing_tags| {
+            .update_user_tags(ctx.required("UserName")?, |existing_tags| {
                 existing_tags.extend(tags);
             })?,
         Xml::default(),
@@ -103,7 +103,7 @@ pub(super) fn tag(ctx: &CallContext<'_>) -> ChangeResult {
 pub(super) fn untag(ctx: &CallContext<'_>) -> ChangeResult {
     let tag_keys = ctx.call.parameters.list("TagKeys");
     let name = ctx.required("UserName")?;
-    let changes = ctx.directory.tag_user(name, |existing_tags| {
+    let changes = ctx.directory.update_user_tags(name, |existing_tags| {
         existing_tags.retain(|key, _| !tag_keys.contains(&key.as_str()));
     })?;
     Ok((changes, Xml::default()))
@@ -148,7 +148,7 @@ fn empty_list_for_user(ctx: &CallContext<'_>, element_name: &str) -> Result<Xml,
 
 fn empty_list(element_name: &str) -> Xml {
     Xml::default()
-        .members(element_name, [])
+        .member_list(element_name, [])
         .text("IsTruncated", "false")
 }
 

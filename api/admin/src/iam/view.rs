@@ -16,7 +16,7 @@ const SECRET_ALPHABET: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstu
 
 /// Maximum number of the call's tags that become `aws:RequestTag` condition keys. Ignoring the rest
 /// is safe, because every operation rejects a call with more tags.
-const TAGS_MAX: usize = 50;
+const REQUEST_TAGS_MAX: usize = 50;
 
 /// Random values and a timestamp for entities that an operation creates. Generated once per call,
 /// so that retries use the same values.
@@ -65,13 +65,13 @@ pub enum ResourceKind {
     /// The provider in `OpenIDConnectProviderArn`, or the provider being created.
     Provider,
     /// The user who owns `AccessKeyId`.
-    KeyOwner,
+    AccessKeyOwner,
     /// The user or role in `PolicySourceArn`.
     PolicySource,
 }
 
 /// Parses a `PolicySourceArn` into the user or role whose policies are simulated.
-pub fn policy_source(arn: &str) -> PolicyHolder<'_> {
+pub fn parse_policy_source_arn(arn: &str) -> PolicyHolder<'_> {
     let name = arn.rsplit('/').next().unwrap_or_default();
     if arn.contains(":user/") {
         PolicyHolder::User(name)
@@ -85,11 +85,11 @@ pub fn policy_source(arn: &str) -> PolicyHolder<'_> {
 /// The inputs of an IAM operation.
 pub struct CallContext<'a> {
     pub call: &'a Call,
-    pub identity: &'a Identity,
+    pub caller_identity: &'a Identity,
     pub directory: &'a Directory,
     /// The configuration from which `directory` was built.
     pub config: &'a Config,
-    pub generated: &'a GeneratedValues,
+    pub generated_values: &'a GeneratedValues,
 }
 
 impl<'a> CallContext<'a> {
@@ -105,7 +105,7 @@ impl<'a> CallContext<'a> {
     /// Returns the `UserName` parameter, defaulting to the caller's name.
     pub fn user_name(&self) -> Result<&'a str, ApiError> {
         self.get("UserName")
-            .or(self.identity.principal.name.as_deref())
+            .or(self.caller_identity.principal.name.as_deref())
             .ok_or_else(|| {
                 let message = "Must specify userName when calling with non-User credentials";
                 ApiError::new("ValidationError", 400, message)
@@ -114,7 +114,7 @@ impl<'a> CallContext<'a> {
 
     /// Whether the call applies to root: the caller is root, and there is no `UserName` parameter.
     pub fn targets_root(&self) -> bool {
-        self.get("UserName").is_none() && self.identity.principal.kind == PrincipalKind::Root
+        self.get("UserName").is_none() && self.caller_identity.principal.kind == PrincipalKind::Root
     }
 
     /// Returns the name, path and tags of the entity to create.
@@ -164,13 +164,13 @@ impl<'a> CallContext<'a> {
         };
         match resource_kind {
             ResourceKind::All => "*".to_owned(),
-            ResourceKind::User if self.targets_root() => self.identity.principal.arn.clone(),
+            ResourceKind::User if self.targets_root() => self.caller_identity.principal.arn.clone(),
             ResourceKind::User => {
                 let name = self.user_name().ok();
                 let existing_user = name.and_then(|name| directory.user(name).ok());
                 existing_user.map_or_else(|| build_arn("user", name), Document::arn)
             }
-            ResourceKind::KeyOwner | ResourceKind::PolicySource => self
+            ResourceKind::AccessKeyOwner | ResourceKind::PolicySource => self
                 .resource_arn_and_tags(resource_kind)
                 .map_or_else(|| "*".to_owned(), |(arn, _)| arn),
             ResourceKind::Group => {
@@ -216,14 +216,16 @@ impl<'a> CallContext<'a> {
                 .role(self.get("RoleName")?)
                 .ok()
                 .map(role_arn_and_tags),
-            ResourceKind::KeyOwner => directory
+            ResourceKind::AccessKeyOwner => directory
                 .user_for_key(self.get("AccessKeyId")?)
                 .map(user_arn_and_tags),
-            ResourceKind::PolicySource => match policy_source(self.get("PolicySourceArn")?) {
-                PolicyHolder::User(name) => directory.user(name).ok().map(user_arn_and_tags),
-                PolicyHolder::Role(name) => directory.role(name).ok().map(role_arn_and_tags),
-                PolicyHolder::Group(_) => None,
-            },
+            ResourceKind::PolicySource => {
+                match parse_policy_source_arn(self.get("PolicySourceArn")?) {
+                    PolicyHolder::User(name) => directory.user(name).ok().map(user_arn_and_tags),
+                    PolicyHolder::Role(name) => directory.role(name).ok().map(role_arn_and_tags),
+                    PolicyHolder::Group(_) => None,
+                }
+            }
             ResourceKind::Policy => {
                 let policy = directory
                     .managed_policy(&self.existing_resource_arn("PolicyArn")?)
@@ -253,7 +255,7 @@ impl<'a> CallContext<'a> {
 
     /// For `UpdateUser` and `UpdateGroup`, returns the ARN that the user or group will have after
     /// the call. The caller needs permission for both the old and the new ARN.
-    pub fn renamed_arn(&self) -> Option<String> {
+    pub fn arn_after_rename(&self) -> Option<String> {
         let (kind, path, name, new_name_parameter) = match &*self.call.action {
             "UpdateUser" => {
                 let user = self.directory.user(self.get("UserName")?).ok()?;
@@ -314,7 +316,7 @@ impl<'a> CallContext<'a> {
     /// a condition.
     pub fn condition_context(&self, resource_kind: ResourceKind) -> Context {
         let mut context =
-            caller::condition_keys(self.call, self.directory, &self.identity.principal);
+            caller::condition_keys(self.call, self.directory, &self.caller_identity.principal);
         // IAM is a global service, so AWS always reports its region as us-east-1.
         context.remove("aws:RequestedRegion");
         context.add("aws:RequestedRegion", "us-east-1");
@@ -334,7 +336,7 @@ impl<'a> CallContext<'a> {
                 .call
                 .parameters
                 .list_struct_members("Tags", ["Key", "Value"]);
-            for [key, value] in tags.into_iter().take(TAGS_MAX) {
+            for [key, value] in tags.into_iter().take(REQUEST_TAGS_MAX) {
                 if let Some(key) = key {
                     context.add(&format!("aws:RequestTag/{key}"), value.unwrap_or_default());
                     context.add("aws:TagKeys", key);

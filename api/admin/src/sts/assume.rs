@@ -1,6 +1,6 @@
 //! Implements `AssumeRole`: checks the role's trust policy, and issues a role session.
 
-use super::super::Api;
+use super::super::ApiHandler;
 use super::super::call::{Call, Parameters};
 use super::super::caller;
 use super::super::response::{ApiError, Xml};
@@ -12,7 +12,7 @@ use tenfour_access::{
     ACCOUNT, ApplicablePolicies, Context, Decision, Identity, NamedPolicy, Request, builtin, decide,
 };
 use tenfour_metadata_client::api::Config;
-use tenfour_ops::requester::{Verdict, directory};
+use tenfour_ops::requester::{Verdict, iam_directory};
 use tenfour_ops::sessions::SessionKeyring;
 
 /// Maximum session duration when a role session assumes another role (role chaining).
@@ -21,9 +21,9 @@ const SESSION_SECONDS_MIN: u64 = 900;
 const SESSION_SECONDS_DEFAULT: u64 = 3600;
 
 /// Handles `AssumeRole`.
-pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
+pub async fn assume_role(api: &ApiHandler, call: &Call) -> Result<Xml, ApiError> {
     let (_, identity) = call.signer()?;
-    let mut request = SessionRequest::from_parameters(&call.parameters)?;
+    let mut request = RoleSessionRequest::from_parameters(&call.parameters)?;
     if call.parameters.get("SerialNumber").is_some() || call.parameters.get("TokenCode").is_some() {
         let message = "MultiFactorAuthentication failed with invalid MFA one time pass code.";
         return Err(ApiError::new("AccessDenied", 403, message));
@@ -43,14 +43,15 @@ pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     if let Some(session) = &call.session {
         request.inherited_condition_keys = inherited_condition_keys(&session.context);
     }
-    let mut condition_keys = caller::condition_keys(call, &directory(&config), &identity.principal);
+    let mut condition_keys =
+        caller::condition_keys(call, &iam_directory(&config), &identity.principal);
     if let Some(external_id) = call.parameters.get("ExternalId") {
         condition_keys.add("sts:ExternalId", external_id);
     }
     let role_caller = RoleCaller {
         call,
         identity,
-        context: condition_keys,
+        condition_context: condition_keys,
         action: "sts:AssumeRole",
         is_chained,
     };
@@ -59,7 +60,7 @@ pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
 }
 
 /// The parameters of a requested role session.
-pub struct SessionRequest<'a> {
+pub struct RoleSessionRequest<'a> {
     parameters: &'a Parameters,
     role_arn: &'a str,
     session_name: &'a str,
@@ -70,7 +71,7 @@ pub struct SessionRequest<'a> {
     pub inherited_condition_keys: Vec<(String, String)>,
 }
 
-impl<'a> SessionRequest<'a> {
+impl<'a> RoleSessionRequest<'a> {
     pub fn from_parameters(parameters: &'a Parameters) -> Result<Self, ApiError> {
         let role_arn = parameters.required("RoleArn")?;
         if !role_arn.starts_with("arn:") || !(20..=2048).contains(&role_arn.len()) {
@@ -103,7 +104,7 @@ pub struct RoleCaller<'a> {
     /// The caller's principal and policies.
     pub identity: &'a Identity,
     /// Condition keys for policy evaluation.
-    pub context: Context,
+    pub condition_context: Context,
     /// The IAM action, such as `sts:AssumeRole`.
     pub action: &'static str,
     /// Whether the caller is already in a role session (role chaining).
@@ -116,7 +117,7 @@ pub struct AssumedRole {
     /// The assumed-role ARN.
     arn: String,
     /// `role-id:session-name`.
-    id: String,
+    assumed_role_id: String,
     source_identity: Option<String>,
 }
 
@@ -126,11 +127,11 @@ impl RoleCaller<'_> {
         mut self,
         config: &Config,
         keyring: &SessionKeyring,
-        request: &SessionRequest<'_>,
+        request: &RoleSessionRequest<'_>,
     ) -> Result<AssumedRole, ApiError> {
-        self.context
+        self.condition_context
             .add("sts:RoleSessionName", request.session_name);
-        request.tags.add_to_context(&mut self.context);
+        request.tags.add_to_context(&mut self.condition_context);
         let inherited_source_identity = request
             .inherited_condition_keys
             .iter()
@@ -144,10 +145,10 @@ impl RoleCaller<'_> {
             return Err(ApiError::new("AccessDenied", 403, message));
         }
         if let Some(requested_identity) = &request.source_identity {
-            self.context
+            self.condition_context
                 .add("sts:SourceIdentity", requested_identity.clone());
         }
-        let directory = directory(config);
+        let directory = iam_directory(config);
         // Return the same error for a missing role as for a denied one, so that
         // callers cannot probe for role names.
         let role_name = request.role_arn.rsplit('/').next().unwrap_or_default();
@@ -159,7 +160,7 @@ impl RoleCaller<'_> {
             role.and_then(|role| Some((role, directory.named_trust_policy(role)?)))
         else {
             let reason = "the role does not exist, or its trust policy cannot be parsed".to_owned();
-            return Err(self.record_denial(
+            return Err(self.record_denial_and_build_error(
                 self.action,
                 request.role_arn,
                 Decision {
@@ -168,7 +169,7 @@ impl RoleCaller<'_> {
                 },
             ));
         };
-        caller::add_resource_tags(&mut self.context, &role.entity.tags);
+        caller::add_resource_tags(&mut self.condition_context, &role.entity.tags);
         self.check_allowed(self.action, request.role_arn, &trust_policy)?;
         if !request.tags.pairs.is_empty() {
             self.check_allowed("sts:TagSession", request.role_arn, &trust_policy)?;
@@ -179,7 +180,7 @@ impl RoleCaller<'_> {
         let role_max_duration_s = u64::from(role.session_s_max);
         let mut session_condition_keys = request
             .tags
-            .condition_keys(&request.inherited_condition_keys)?;
+            .new_session_condition_keys(&request.inherited_condition_keys)?;
         if let (None, Some(requested_identity)) =
             (&inherited_source_identity, &request.source_identity)
         {
@@ -201,15 +202,15 @@ impl RoleCaller<'_> {
             },
             lifetime_seconds: self
                 .validated_duration_seconds(request.parameters, role_max_duration_s)?,
-            policies: session_policies(config, request.parameters)?,
-            context: session_condition_keys,
+            policies: requested_session_policies(config, request.parameters)?,
+            session_condition_keys,
         };
         let issued_credentials = issue::issue_credentials(config, keyring, credentials_request)?;
         let source_identity = inherited_source_identity.or_else(|| request.source_identity.clone());
         Ok(AssumedRole {
             issued_credentials,
             arn,
-            id: session_id,
+            assumed_role_id: session_id,
             source_identity,
         })
     }
@@ -266,17 +267,22 @@ impl RoleCaller<'_> {
             principal,
             action,
             resource: role_arn,
-            context: &self.context,
+            context: &self.condition_context,
         };
         let decision = decide(&applicable_policies, &request);
         if !decision.is_allowed {
-            return Err(self.record_denial(action, role_arn, decision));
+            return Err(self.record_denial_and_build_error(action, role_arn, decision));
         }
         self.record_decision(action, role_arn, decision);
         Ok(())
     }
 
-    fn record_denial(&self, action: &str, role_arn: &str, decision: Decision) -> ApiError {
+    fn record_denial_and_build_error(
+        &self,
+        action: &str,
+        role_arn: &str,
+        decision: Decision,
+    ) -> ApiError {
         self.record_decision(action, role_arn, decision);
         let Identity { principal, .. } = self.identity;
         let message = if principal.is_in_account() {
@@ -304,8 +310,11 @@ impl RoleCaller<'_> {
 
 /// Returns the text of each session policy in the request: the inline `Policy`, and the default
 /// version of each managed policy in `PolicyArns`.
-pub fn session_policies(config: &Config, parameters: &Parameters) -> Result<Vec<String>, ApiError> {
-    let directory = directory(config);
+pub fn requested_session_policies(
+    config: &Config,
+    parameters: &Parameters,
+) -> Result<Vec<String>, ApiError> {
+    let directory = iam_directory(config);
     let managed_policy_text = |arn: &str| {
         let stored_text = directory
             .managed_policy(arn)
@@ -337,11 +346,11 @@ impl AssumedRole {
         let Self {
             issued_credentials,
             arn,
-            id,
+            assumed_role_id: id,
             source_identity,
         } = self;
         Xml::default()
-            .element("Credentials", issued_credentials.credentials.clone())
+            .element("Credentials", issued_credentials.credentials_xml.clone())
             .element(
                 "AssumedRoleUser",
                 Xml::default().text("AssumedRoleId", id).text("Arn", arn),
@@ -350,6 +359,6 @@ impl AssumedRole {
                 "PackedPolicySize",
                 issued_credentials.packed_size_percent.to_string(),
             )
-            .optional_text("SourceIdentity", source_identity.as_ref())
+            .optional_text_element("SourceIdentity", source_identity.as_ref())
     }
 }

@@ -15,7 +15,7 @@ use tenfour_ops::{Backend, OpError, now_ms};
 
 /// Maximum number of attempts to create the cluster-wide secret. An attempt fails if it conflicts
 /// with a concurrent IAM change.
-const ATTEMPTS_MAX: usize = 8;
+const SECRET_CREATION_ATTEMPTS_MAX: usize = 8;
 const ACCESS_KEY_ALPHABET: &[u8; 32] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
 const ACCESS_KEY_RANDOM_CHARS: usize = 16;
 
@@ -26,13 +26,13 @@ pub struct CredentialsRequest {
     /// The text of each session policy.
     pub policies: Vec<String>,
     /// Condition keys that the session carries.
-    pub context: Vec<(String, String)>,
+    pub session_condition_keys: Vec<(String, String)>,
 }
 
 /// Issued credentials, ready for the response.
 pub struct IssuedCredentials {
     /// The `Credentials` element.
-    pub credentials: Xml,
+    pub credentials_xml: Xml,
     /// The session token's length as a percentage of `TOKEN_BYTES_MAX`. Reported as
     /// `PackedPolicySize`.
     pub packed_size_percent: u64,
@@ -43,7 +43,7 @@ pub struct IssuedCredentials {
 pub async fn latest_config_and_keyring(
     backend: &dyn Backend,
 ) -> Result<(Arc<Config>, Arc<SessionKeyring>), ApiError> {
-    for _ in 0..ATTEMPTS_MAX {
+    for _ in 0..SECRET_CREATION_ATTEMPTS_MAX {
         let config = backend.refresh_config().await?;
         if let Some(keyring) = sessions::session_keyring(&config) {
             return Ok((config, keyring));
@@ -54,7 +54,7 @@ pub async fn latest_config_and_keyring(
         );
         let revision = config.identities.revision;
         let change = IdentityChange {
-            revision,
+            expected_revision: revision,
             documents: vec![document],
             ..IdentityChange::default()
         };
@@ -82,7 +82,7 @@ pub fn issue_credentials(
 ) -> Result<IssuedCredentials, ApiError> {
     let issued_at_s = now_ms() / 1000;
     let expires_at_s = issued_at_s + request.lifetime_seconds;
-    let mut condition_keys = request.context;
+    let mut condition_keys = request.session_condition_keys;
     condition_keys.push(("aws:TokenIssueTime".to_owned(), format_date(issued_at_s)));
     condition_keys.push(("aws:MultiFactorAuthPresent".to_owned(), "false".to_owned()));
     let access_key = format_access_key(rand::random());
@@ -108,7 +108,7 @@ pub fn issue_credentials(
         .text("SessionToken", &token)
         .text("Expiration", format_date(expires_at_s));
     Ok(IssuedCredentials {
-        credentials,
+        credentials_xml: credentials,
         packed_size_percent: (token.len() * 100).div_ceil(TOKEN_BYTES_MAX) as u64,
     })
 }

@@ -7,12 +7,12 @@ mod params;
 mod user;
 mod web_identity;
 
-use crate::Api;
+use crate::ApiHandler;
 use crate::call::Call;
 use crate::response::{ApiError, Xml};
 
 /// Handles an STS call.
-pub async fn handle(api: &Api, call: &Call) -> Result<Xml, ApiError> {
+pub async fn handle(api: &ApiHandler, call: &Call) -> Result<Xml, ApiError> {
     match call.action.as_str() {
         "AssumeRole" => assume::assume_role(api, call).await,
         "AssumeRoleWithWebIdentity" => web_identity::assume_role(api, call).await,

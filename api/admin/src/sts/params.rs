@@ -58,11 +58,11 @@ pub fn parse_name<'a>(
 /// Reads `DurationSeconds`, the lifetime of the credentials.
 pub fn parse_duration_seconds(
     parameters: &Parameters,
-    default: u64,
+    default_seconds: u64,
     allowed_seconds: RangeInclusive<u64>,
 ) -> Result<u64, ApiError> {
     let Some(value) = parameters.get("DurationSeconds") else {
-        return Ok(default.min(*allowed_seconds.end()));
+        return Ok(default_seconds.min(*allowed_seconds.end()));
     };
     let constraint = || {
         format!(
@@ -193,7 +193,7 @@ impl SessionTags {
 
     /// Returns the new session's condition keys: `inherited_keys`, one key per requested tag, and
     /// the list of transitive tags. Fails if a requested tag would override an inherited tag.
-    pub fn condition_keys(
+    pub fn new_session_condition_keys(
         &self,
         inherited_keys: &[(String, String)],
     ) -> Result<Vec<(String, String)>, ApiError> {
@@ -311,7 +311,7 @@ mod tests {
             ("Tags.member.2.Value", ""),
             ("TransitiveTagKeys.member.1", "team"),
         ]));
-        let mut session_keys = tags.unwrap().condition_keys(&[]).unwrap();
+        let mut session_keys = tags.unwrap().new_session_condition_keys(&[]).unwrap();
         session_keys.push((SOURCE_IDENTITY_KEY.to_owned(), "me".to_owned()));
         let inherited_keys = inherited_condition_keys(&session_keys);
         let names: Vec<&str> = inherited_keys
@@ -332,7 +332,7 @@ mod tests {
         };
         assert_eq!(
             conflicting_tags
-                .condition_keys(&inherited_keys)
+                .new_session_condition_keys(&inherited_keys)
                 .unwrap_err()
                 .code(),
             "InvalidParameterValue"

@@ -1,17 +1,17 @@
 //! STS operations that assume no role: they return the caller's identity, or temporary credentials
 //! derived from that identity.
 
-use super::super::Api;
+use super::super::ApiHandler;
 use super::super::call::Call;
 use super::super::caller;
 use super::super::response::{ApiError, Xml};
-use super::assume::session_policies;
+use super::assume::requested_session_policies;
 use super::issue::{self, CredentialsRequest};
 use super::params::{self, SessionTags};
 use tenfour_access::session::{SessionSubject, UNAUTHORIZED_NAME_KEY};
 use tenfour_access::{ACCOUNT, PrincipalKind};
 use tenfour_ops::OpError;
-use tenfour_ops::requester::directory;
+use tenfour_ops::requester::iam_directory;
 
 const SESSION_SECONDS_MIN: u64 = 900;
 const SESSION_SECONDS_DEFAULT: u64 = 43_200;
@@ -59,7 +59,7 @@ fn parse_session_duration_seconds(call: &Call) -> Result<u64, ApiError> {
 }
 
 /// Handles `GetSessionToken`, which issues temporary credentials for the calling user.
-pub async fn get_session_token(api: &Api, call: &Call) -> Result<Xml, ApiError> {
+pub async fn get_session_token(api: &ApiHandler, call: &Call) -> Result<Xml, ApiError> {
     let (requester, _) = call.signer()?;
     let lifetime_seconds = parse_session_duration_seconds(call)?;
     if call.parameters.get("SerialNumber").is_some() || call.parameters.get("TokenCode").is_some() {
@@ -67,7 +67,7 @@ pub async fn get_session_token(api: &Api, call: &Call) -> Result<Xml, ApiError> 
         return Err(ApiError::new("AccessDenied", 403, message));
     }
     let (config, keyring) = issue::latest_config_and_keyring(api.backend()).await?;
-    let secret_digest = keyring.digest(requester.secret_key());
+    let secret_digest = keyring.digest_user_secret(requester.secret_key());
     let subject = SessionSubject::User {
         access_key: requester.access_key.clone(),
         secret_digest,
@@ -76,17 +76,17 @@ pub async fn get_session_token(api: &Api, call: &Call) -> Result<Xml, ApiError> 
         subject,
         lifetime_seconds,
         policies: Vec::new(),
-        context: Vec::new(),
+        session_condition_keys: Vec::new(),
     };
     Ok(Xml::default().element(
         "Credentials",
-        issue::issue_credentials(&config, &keyring, credentials_request)?.credentials,
+        issue::issue_credentials(&config, &keyring, credentials_request)?.credentials_xml,
     ))
 }
 
 /// Handles `GetFederationToken`, which issues credentials for a federated user. The credentials
 /// allow only what both the caller's policies and the session policies allow.
-pub async fn get_federation_token(api: &Api, call: &Call) -> Result<Xml, ApiError> {
+pub async fn get_federation_token(api: &ApiHandler, call: &Call) -> Result<Xml, ApiError> {
     const ACTION: &str = "sts:GetFederationToken";
     let (requester, _) = call.signer()?;
     let lifetime_seconds = parse_session_duration_seconds(call)?;
@@ -99,11 +99,11 @@ pub async fn get_federation_token(api: &Api, call: &Call) -> Result<Xml, ApiErro
     );
     let identity = requester.identity(&config).map_err(OpError::from)?;
     let mut condition_context =
-        caller::condition_keys(call, &directory(&config), &identity.principal);
+        caller::condition_keys(call, &iam_directory(&config), &identity.principal);
     tags.add_to_context(&mut condition_context);
     let (policies, mut session_condition_keys) = (
-        session_policies(&config, &call.parameters)?,
-        tags.condition_keys(&[])?,
+        requested_session_policies(&config, &call.parameters)?,
+        tags.new_session_condition_keys(&[])?,
     );
     if let Err(denial_error) = caller::authorize(call, &identity, ACTION, &arn, &condition_context)
     {
@@ -120,7 +120,7 @@ pub async fn get_federation_token(api: &Api, call: &Call) -> Result<Xml, ApiErro
     if !tags.pairs.is_empty() {
         caller::authorize(call, &identity, "sts:TagSession", &arn, &condition_context)?;
     }
-    let secret_digest = keyring.digest(requester.secret_key());
+    let secret_digest = keyring.digest_user_secret(requester.secret_key());
     let subject = SessionSubject::Federated {
         access_key: requester.access_key.clone(),
         secret_digest,
@@ -133,11 +133,11 @@ pub async fn get_federation_token(api: &Api, call: &Call) -> Result<Xml, ApiErro
             subject,
             lifetime_seconds,
             policies,
-            context: session_condition_keys,
+            session_condition_keys,
         },
     )?;
     Ok(Xml::default()
-        .element("Credentials", issued_credentials.credentials)
+        .element("Credentials", issued_credentials.credentials_xml)
         .element(
             "FederatedUser",
             Xml::default()

@@ -1,10 +1,10 @@
 //! `AssumeRoleWithWebIdentity`: assumes a role with an identity provider's token. Used by
 //! Kubernetes service accounts and single sign-on users.
 
-use super::super::Api;
+use super::super::ApiHandler;
 use super::super::call::Call;
 use super::super::response::{ApiError, Xml};
-use super::assume::{RoleCaller, SessionRequest};
+use super::assume::{RoleCaller, RoleSessionRequest};
 use super::issue;
 use super::oidc::{self, Claims, TokenError, audiences, claim_strings};
 use super::params::SessionTags;
@@ -15,7 +15,7 @@ use tenfour_access::directory::{Document as _, OidcProvider};
 use tenfour_access::{Identity, Principal};
 use tenfour_metadata_client::api::Config;
 use tenfour_ops::now_ms;
-use tenfour_ops::requester::directory;
+use tenfour_ops::requester::iam_directory;
 
 /// Claim that carries session tags.
 const TAGS_CLAIM: &str = "https://aws.amazon.com/tags";
@@ -26,8 +26,8 @@ const SOURCE_IDENTITY_CLAIM: &str = "https://aws.amazon.com/source_identity";
 const TOKEN_METADATA_CLAIMS: [&str; 7] = ["iss", "exp", "iat", "nbf", "jti", "azp", "aud"];
 
 /// Handles `AssumeRoleWithWebIdentity`. The call is unsigned: the token authenticates the caller.
-pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
-    let mut request = SessionRequest::from_parameters(&call.parameters)?;
+pub async fn assume_role(api: &ApiHandler, call: &Call) -> Result<Xml, ApiError> {
+    let mut request = RoleSessionRequest::from_parameters(&call.parameters)?;
     let token = call.parameters.required("WebIdentityToken")?;
     let issuer = oidc::claimed_issuer(token)
         .ok_or_else(|| invalid_token_error(oidc::INVALID_JWT_MESSAGE))?;
@@ -43,7 +43,7 @@ pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
         ))
     };
     let trusted_provider = provider.ok_or_else(unknown_provider_error)?;
-    let claims = oidc::verify_token(token, &trusted_provider, now_ms() / 1000, &api.issuers)
+    let claims = oidc::verify_token(token, &trusted_provider, now_ms() / 1000, &api.oidc_issuers)
         .await
         .map_err(to_api_error)?;
     let (config, keyring) = issue::latest_config_and_keyring(api.backend()).await?;
@@ -56,12 +56,12 @@ pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     let (provider_name, provider_arn) = (trusted_provider.name.as_str(), trusted_provider.arn());
     let subject = claim_strings(claims.get("sub")).concat();
     let condition_keys = claims_to_condition_keys(provider_name, &claims);
-    let mut context = call.context.clone();
+    let mut context = call.condition_keys.clone();
     for (key, value) in &condition_keys {
         context.add(key, value.clone());
     }
     let identity = Identity {
-        principal: Principal::federated(&provider_arn, &subject),
+        principal: Principal::web_identity(&provider_arn, &subject),
         policies: Vec::new(),
         boundary: None,
         session_policies: Vec::new(),
@@ -81,7 +81,7 @@ pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     let role_caller = RoleCaller {
         call,
         identity: &identity,
-        context,
+        condition_context: context,
         action,
         is_chained: false,
     };
@@ -93,12 +93,12 @@ pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
         .to_xml()
         .text("SubjectFromWebIdentityToken", subject);
     Ok(response
-        .optional_text("Audience", audience)
+        .optional_text_element("Audience", audience)
         .text("Provider", provider_arn))
 }
 
 fn find_provider(config: &Config, issuer: &str) -> Option<OidcProvider> {
-    directory(config)
+    iam_directory(config)
         .providers()
         .find(|provider| provider.url == issuer)
         .cloned()

@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn file_is_reopened_when_full_or_removed() {
+    fn file_is_rotated_when_full_and_recreated_when_moved() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("audit.log");
         let target = FileTarget {

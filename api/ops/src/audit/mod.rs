@@ -23,7 +23,7 @@ pub use record::Record;
 pub use syslog::{SyslogAddress, SyslogAddressError};
 
 use crate::requester::Entry;
-use buckets::BucketLogs;
+use buckets::AccessLogBuffer;
 use parking_lot::Mutex;
 use queue::Queue;
 use recent::RecentRequests;
@@ -36,7 +36,7 @@ use tenfour_types::Scaled as _;
 use thiserror::Error;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
-use writer::{Sink, Writer};
+use writer::{AuditSink, Writer};
 
 /// Error message for requests that are rejected because they cannot be logged.
 pub const UNAVAILABLE_MESSAGE: &str =
@@ -71,7 +71,7 @@ pub enum AuditTarget {
 pub enum OnFailure {
     /// Keep serving requests. When the queue is full, drop their log lines and count the drops.
     #[default]
-    Drop,
+    DropLines,
     /// Reject requests with 503.
     Reject,
 }
@@ -91,18 +91,18 @@ pub enum AuditError {
 /// A gateway's audit log. Clones share the same log. The default value discards all records.
 #[derive(Clone, Default)]
 pub struct AuditLog {
-    log: Option<Arc<ActiveLog>>,
+    active_log: Option<Arc<ActiveLog>>,
     /// Recent requests, if they are kept for the console.
     recent_requests: Option<Arc<RecentRequests>>,
-    /// Number of lines dropped from bucket access logs. It is kept outside `log`, because bucket
+    /// Number of lines dropped from bucket access logs. It is kept outside `active_log`, because bucket
     /// access logs work even without an audit target.
-    bucket_lines_dropped: Arc<AtomicU64>,
+    access_log_lines_dropped: Arc<AtomicU64>,
 }
 
 struct ActiveLog {
     queue: Arc<Queue>,
     on_failure: OnFailure,
-    writer: Mutex<Option<JoinHandle<()>>>,
+    writer_task: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl std::fmt::Debug for AuditLog {
@@ -115,16 +115,16 @@ impl AuditLog {
     /// Starts writing to the configured target. Fails if a file target cannot be opened or created.
     /// A remote target need not be reachable yet.
     pub fn open(config: AuditConfig) -> Result<Self, AuditError> {
-        let sink = Sink::open(config.target)?;
+        let sink = AuditSink::open(config.target)?;
         let queue = Arc::new(Queue::new(config.on_failure == OnFailure::Reject));
         let writer = tokio::spawn(Writer::new(sink, queue.clone()).run());
         let log = ActiveLog {
             queue,
             on_failure: config.on_failure,
-            writer: Mutex::new(Some(writer)),
+            writer_task: Mutex::new(Some(writer)),
         };
         Ok(Self {
-            log: Some(Arc::new(log)),
+            active_log: Some(Arc::new(log)),
             ..Self::default()
         })
     }
@@ -147,16 +147,16 @@ impl AuditLog {
     /// Whether requests are recorded at all, either in an audit target or in the console's list of
     /// recent requests.
     pub fn is_enabled(&self) -> bool {
-        self.log.is_some() || self.recent_requests.is_some()
+        self.active_log.is_some() || self.recent_requests.is_some()
     }
 
     /// Whether new requests may be served. With `OnFailure::Reject`, returns `false` while writes
     /// to the audit target are failing, or while the queue is too full to guarantee that new lines
     /// are kept.
     pub fn accepts_requests(&self) -> bool {
-        self.log
-            .as_ref()
-            .is_none_or(|log| log.on_failure == OnFailure::Drop || log.queue.can_admit_request())
+        self.active_log.as_ref().is_none_or(|log| {
+            log.on_failure == OnFailure::DropLines || log.queue.can_admit_request()
+        })
     }
 
     /// Logs a request. Each of `entries` describes one object that the request touched, and becomes
@@ -189,9 +189,11 @@ impl AuditLog {
 
     /// Logs one line.
     pub fn write(&self, record: &Record<'_>) {
-        if let Some(log) = &self.log {
-            log.queue
-                .push(&record.json_line(), record.is_rejected_for_audit);
+        if let Some(log) = &self.active_log {
+            log.queue.push(
+                &record.json_line(),
+                record.is_rejected_because_log_unavailable,
+            );
         }
         if let Some(recent_requests) = &self.recent_requests {
             recent_requests.push(record);
@@ -200,14 +202,14 @@ impl AuditLog {
 
     /// Returns the counts of written and dropped lines, by counter name.
     pub fn counters(&self) -> Vec<(String, u64)> {
-        let log_counters = self.log.iter().flat_map(|log| {
+        let log_counters = self.active_log.iter().flat_map(|log| {
             [
                 ("audit_lines", &log.queue.lines_written),
                 ("audit_lines_dropped", &log.queue.lines_dropped),
             ]
         });
         let all_counters =
-            log_counters.chain([("bucket_log_lines_dropped", &*self.bucket_lines_dropped)]);
+            log_counters.chain([("bucket_log_lines_dropped", &*self.access_log_lines_dropped)]);
         all_counters
             .map(|(name, count)| (name.to_owned(), count.load(Ordering::Relaxed)))
             .collect()
@@ -215,16 +217,16 @@ impl AuditLog {
 
     /// Creates a buffer for bucket access logs. Lines that the buffer drops are counted in this
     /// log's counters.
-    pub fn bucket_logs(&self) -> BucketLogs {
-        BucketLogs::new(self.bucket_lines_dropped.clone())
+    pub fn new_access_log_buffer(&self) -> AccessLogBuffer {
+        AccessLogBuffer::new(self.access_log_lines_dropped.clone())
     }
 
     /// Flushes the queue. Call it after the last request has finished. Lines not written within
     /// `SHUTDOWN_TIMEOUT` are lost.
     pub async fn close(&self) {
-        let Some(log) = &self.log else { return };
+        let Some(log) = &self.active_log else { return };
         log.queue.close();
-        let writer = log.writer.lock().take();
+        let writer = log.writer_task.lock().take();
         if let Some(mut writer) = writer
             && timeout(SHUTDOWN_TIMEOUT.scaled(), &mut writer)
                 .await

@@ -44,14 +44,14 @@ impl RecentRequests {
         // A path that starts with `/-/` is either an admin API path or, in a virtual-hosted bucket,
         // an object key. Requests for objects are authorized with `s3:` actions, and admin requests
         // with `tenfour:` actions or none.
-        let is_admin_request = record
+        let has_admin_action_or_none = record
             .verdict
             .is_none_or(|verdict| verdict.action.starts_with("tenfour:"));
         let is_read_only_command = record.path.starts_with("/-/admin/v1/commands/")
             && record
                 .verdict
                 .is_some_and(|verdict| verdict.action == "tenfour:GetCluster");
-        if is_admin_request
+        if has_admin_action_or_none
             && (record.method == "GET" || is_read_only_command)
             && record.status == Some(200)
             && record.path.starts_with("/-/")
@@ -80,7 +80,7 @@ impl RecentRequests {
     }
 }
 
-fn copy_text(field: &mut String, text: &str, max_bytes: usize) {
+fn assign_truncated(field: &mut String, text: &str, max_bytes: usize) {
     let text = truncate(text, max_bytes);
     field.clear();
     field.reserve_exact(text.len());
@@ -97,10 +97,10 @@ impl OwnedRecord {
         self.bytes_in = record.bytes_in;
         self.bytes_out = record.bytes_out;
         self.duration = record.duration;
-        copy_text(&mut self.request_id, record.request_id, usize::MAX);
-        copy_text(&mut self.transport, record.transport, usize::MAX);
-        copy_text(&mut self.method, record.method, METHOD_BYTES_MAX);
-        copy_text(&mut self.path, record.path, FIELD_BYTES_MAX);
+        assign_truncated(&mut self.request_id, record.request_id, usize::MAX);
+        assign_truncated(&mut self.transport, record.transport, usize::MAX);
+        assign_truncated(&mut self.method, record.method, METHOD_BYTES_MAX);
+        assign_truncated(&mut self.path, record.path, FIELD_BYTES_MAX);
         for (field, text, max_bytes) in [
             (
                 &mut self.version_id,
@@ -117,7 +117,7 @@ impl OwnedRecord {
             (&mut self.error, record.error, usize::MAX),
         ] {
             match text {
-                Some(text) => copy_text(field.get_or_insert_default(), text, max_bytes),
+                Some(text) => assign_truncated(field.get_or_insert_default(), text, max_bytes),
                 None => *field = None,
             }
         }
@@ -125,7 +125,7 @@ impl OwnedRecord {
             self.verdict = None;
             return;
         };
-        let copy = self.verdict.get_or_insert_with(|| Verdict {
+        let owned_verdict = self.verdict.get_or_insert_with(|| Verdict {
             principal: String::new(),
             action: String::new(),
             resource: String::new(),
@@ -134,12 +134,16 @@ impl OwnedRecord {
                 reason: String::new(),
             },
         });
-        copy_text(&mut copy.principal, &verdict.principal, usize::MAX);
-        copy_text(&mut copy.action, &verdict.action, usize::MAX);
-        copy_text(&mut copy.resource, &verdict.resource, FIELD_BYTES_MAX);
-        let (decision, reason) = (&mut copy.decision, &verdict.decision.reason);
+        assign_truncated(&mut owned_verdict.principal, &verdict.principal, usize::MAX);
+        assign_truncated(&mut owned_verdict.action, &verdict.action, usize::MAX);
+        assign_truncated(
+            &mut owned_verdict.resource,
+            &verdict.resource,
+            FIELD_BYTES_MAX,
+        );
+        let (decision, reason) = (&mut owned_verdict.decision, &verdict.decision.reason);
         decision.is_allowed = verdict.decision.is_allowed;
-        copy_text(&mut decision.reason, reason, SHORT_FIELD_BYTES_MAX);
+        assign_truncated(&mut decision.reason, reason, SHORT_FIELD_BYTES_MAX);
     }
 
     fn as_record(&self) -> Record<'_> {
@@ -161,7 +165,7 @@ impl OwnedRecord {
             bytes_out: self.bytes_out,
             duration: self.duration,
             user_agent: self.user_agent.as_deref(),
-            is_rejected_for_audit: false,
+            is_rejected_because_log_unavailable: false,
         }
     }
 }
@@ -189,7 +193,7 @@ mod tests {
             bytes_out: 7,
             duration: Duration::from_millis(2),
             user_agent: None,
-            is_rejected_for_audit: false,
+            is_rejected_because_log_unavailable: false,
         }
     }
 

@@ -56,7 +56,7 @@ pub struct Record<'a> {
     pub user_agent: Option<&'a str>,
     /// Whether the request was rejected because the audit log was unavailable. When the queue fills
     /// up, such lines are dropped before the lines of served requests.
-    pub is_rejected_for_audit: bool,
+    pub is_rejected_because_log_unavailable: bool,
 }
 
 /// The JSON form of a record, with the fields in output order.
@@ -190,7 +190,7 @@ mod tests {
             bytes_out: 243,
             duration: Duration::from_micros(1500),
             user_agent: Some("a\"b"),
-            is_rejected_for_audit: false,
+            is_rejected_because_log_unavailable: false,
         };
         let line = record.json_line();
         assert!(
@@ -264,7 +264,7 @@ mod tests {
             bytes_out: 0,
             duration: Duration::ZERO,
             user_agent: Some(&long_text),
-            is_rejected_for_audit: false,
+            is_rejected_because_log_unavailable: false,
         };
         assert!(
             record.json_line().len() < DATAGRAM_BYTES_MAX - 1000,

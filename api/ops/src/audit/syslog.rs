@@ -60,7 +60,7 @@ impl fmt::Display for SyslogAddress {
     }
 }
 
-pub(super) struct Syslog {
+pub(super) struct SyslogSender {
     address: SyslogAddress,
     hostname: String,
     connection: Option<Connection>,
@@ -72,7 +72,7 @@ enum Connection {
     Tcp(TcpStream),
 }
 
-impl Syslog {
+impl SyslogSender {
     pub(super) fn new(address: SyslogAddress) -> Self {
         let hostname = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
         let hostname = hostname.trim();
@@ -193,7 +193,7 @@ mod tests {
     async fn each_line_is_sent_as_one_datagram() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
-        let mut syslog = Syslog::new(SyslogAddress::Unix(path.clone()));
+        let mut syslog = SyslogSender::new(SyslogAddress::Unix(path.clone()));
         assert!(
             syslog.send("{}").await.is_err(),
             "sending must fail while no server is listening"
@@ -204,7 +204,8 @@ mod tests {
         syslog.send("{\"a\":1}").await.unwrap();
         let len = unix_socket.recv(&mut buffer).await.unwrap();
         assert_message(std::str::from_utf8(&buffer[..len]).unwrap(), "{\"a\":1}");
-        let mut syslog = Syslog::new(SyslogAddress::Udp(udp_socket.local_addr().unwrap().into()));
+        let mut syslog =
+            SyslogSender::new(SyslogAddress::Udp(udp_socket.local_addr().unwrap().into()));
         assert!(
             !syslog.send(&"x".repeat(70_000)).await.unwrap(),
             "a line that is too long for a datagram must not be sent"
@@ -217,7 +218,8 @@ mod tests {
     #[tokio::test]
     async fn reconnects_after_server_disconnect() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let mut syslog = Syslog::new(SyslogAddress::Tcp(listener.local_addr().unwrap().into()));
+        let mut syslog =
+            SyslogSender::new(SyslogAddress::Tcp(listener.local_addr().unwrap().into()));
         for line in ["{\"a\":1}", "{\"b\":2}"] {
             syslog.send(line).await.unwrap();
             let (mut stream, _) = listener.accept().await.unwrap();

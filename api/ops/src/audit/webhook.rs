@@ -27,7 +27,7 @@ pub(super) struct WebhookSink {
     webhook: Webhook,
     /// Size limit of the next batch. Set to half of a rejected batch's size, and increased
     /// gradually with each accepted batch.
-    max_bytes: usize,
+    batch_bytes_max: usize,
 }
 
 impl WebhookSink {
@@ -35,24 +35,25 @@ impl WebhookSink {
         let webhook = Webhook::new(url, token).map_err(AuditError::Webhook)?;
         Ok(Self {
             webhook,
-            max_bytes: POST_BYTES_MAX,
+            batch_bytes_max: POST_BYTES_MAX,
         })
     }
 
     /// Sends one batch from the start of `lines`.
     pub(super) async fn send(&mut self, lines: &[u8]) -> Result<WriteOutcome, SendError> {
         loop {
-            let batch = first_lines(lines, self.max_bytes);
+            let batch = whole_lines_within(lines, self.batch_bytes_max);
             let error = match self.webhook.send(to_json_array(batch)).await {
                 Ok(()) => {
-                    self.max_bytes = (self.max_bytes + self.max_bytes / 8 + 1).min(POST_BYTES_MAX);
+                    self.batch_bytes_max =
+                        (self.batch_bytes_max + self.batch_bytes_max / 8 + 1).min(POST_BYTES_MAX);
                     return Ok(WriteOutcome::Written(batch.len()));
                 }
                 Err(error) if !error.is_rejection() => return Err(error),
                 Err(error) => error,
             };
             if batch.iter().filter(|&&byte| byte == b'\n').count() > 1 {
-                self.max_bytes = batch.len() / 2;
+                self.batch_bytes_max = batch.len() / 2;
             } else {
                 let accepts_empty_batch = self.webhook.send(to_json_array(&[])).await.is_ok();
                 return if accepts_empty_batch {
@@ -65,8 +66,8 @@ impl WebhookSink {
     }
 }
 
-/// Returns as many whole lines as fit in `max_bytes`, but at least one.
-fn first_lines(lines: &[u8], max_bytes: usize) -> &[u8] {
+/// Returns as many whole lines as fit in `batch_bytes_max`, but at least one.
+fn whole_lines_within(lines: &[u8], max_bytes: usize) -> &[u8] {
     if lines.len() <= max_bytes {
         return lines;
     }
@@ -101,14 +102,14 @@ mod tests {
 
     type ReceivedBodies = Arc<Mutex<Vec<String>>>;
 
-    /// Starts a server that accepts bodies of up to `max_bytes`. If `max_bytes` is `None`, the
+    /// Starts a server that accepts bodies of up to `batch_bytes_max`. If `batch_bytes_max` is `None`, the
     /// server rejects every request.
     async fn mock_server(max_bytes: Option<usize>) -> (WebhookSink, ReceivedBodies) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let sink =
             WebhookSink::new(&format!("http://{}/", listener.local_addr().unwrap()), None).unwrap();
         let received_bodies = ReceivedBodies::default();
-        let server_bodies = received_bodies.clone();
+        let bodies_for_server_task = received_bodies.clone();
         tokio::spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
                 let body = read_body(&mut stream).await;
@@ -118,7 +119,7 @@ mod tests {
                     None => "401 Unauthorized",
                 };
                 if status == "200 OK" {
-                    server_bodies.lock().push(body);
+                    bodies_for_server_task.lock().push(body);
                 }
                 let response =
                     format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
@@ -193,13 +194,13 @@ mod tests {
     fn batches_are_json_arrays_of_whole_lines() {
         assert_eq!(to_json_array(b"{\"a\":1}\n{}\n"), "[{\"a\":1},{}]");
         let lines = b"{\"a\":1}\n".repeat(POST_BYTES_MAX / 4);
-        let batch = first_lines(&lines, POST_BYTES_MAX);
+        let batch = whole_lines_within(&lines, POST_BYTES_MAX);
         assert!(
             batch.ends_with(b"}\n") && (POST_BYTES_MAX - 8..=POST_BYTES_MAX).contains(&batch.len())
         );
         let long_input = [vec![b'x'; 2 * POST_BYTES_MAX], b"\n{}\n".to_vec()].concat();
         assert_eq!(
-            first_lines(&long_input, POST_BYTES_MAX).len(),
+            whole_lines_within(&long_input, POST_BYTES_MAX).len(),
             2 * POST_BYTES_MAX + 1
         );
     }

@@ -3,7 +3,7 @@
 
 use super::file::LogFile;
 use super::queue::Queue;
-use super::syslog::Syslog;
+use super::syslog::SyslogSender;
 use super::webhook::{WebhookSink, WriteOutcome};
 use super::{AuditError, AuditTarget};
 use bytes::{Buf as _, Bytes};
@@ -40,13 +40,13 @@ enum WriteError {
     WebhookTimeout,
 }
 
-pub(super) enum Sink {
+pub(super) enum AuditSink {
     File(Arc<Mutex<LogFile>>),
-    Syslog(Syslog),
+    Syslog(SyslogSender),
     Webhook(Box<WebhookSink>),
 }
 
-impl Sink {
+impl AuditSink {
     pub(super) fn open(target: AuditTarget) -> Result<Self, AuditError> {
         Ok(match target {
             AuditTarget::File(target) => {
@@ -55,7 +55,7 @@ impl Sink {
                     LogFile::open(target).map_err(|source| AuditError::File { path, source })?;
                 Self::File(Arc::new(Mutex::new(file)))
             }
-            AuditTarget::Syslog(address) => Self::Syslog(Syslog::new(address)),
+            AuditTarget::Syslog(address) => Self::Syslog(SyslogSender::new(address)),
             AuditTarget::Webhook { url, token } => {
                 Self::Webhook(Box::new(WebhookSink::new(&url, token)?))
             }
@@ -101,7 +101,7 @@ impl Sink {
 }
 
 pub(super) struct Writer {
-    sink: Sink,
+    sink: AuditSink,
     queue: Arc<Queue>,
     last_warning_at: Option<Instant>,
     /// Value of `Queue::lines_dropped` at the time of the last warning.
@@ -109,7 +109,7 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    pub(super) fn new(sink: Sink, queue: Arc<Queue>) -> Self {
+    pub(super) fn new(sink: AuditSink, queue: Arc<Queue>) -> Self {
         Self {
             sink,
             queue,
@@ -170,11 +170,11 @@ impl Writer {
 
     fn warn_about_dropped_lines(&mut self) {
         let total_dropped = self.queue.lines_dropped.load(Ordering::Relaxed);
-        let lines = total_dropped
+        let newly_dropped_lines = total_dropped
             - std::mem::replace(&mut self.dropped_lines_at_last_warning, total_dropped);
-        if lines > 0 {
+        if newly_dropped_lines > 0 {
             tracing::warn!(
-                lines,
+                lines = newly_dropped_lines,
                 "dropped audit log lines: the audit target rejected them or was unavailable for too long"
             );
         }

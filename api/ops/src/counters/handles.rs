@@ -12,12 +12,12 @@ pub struct HandleCounters {
     pub open_pinned_bytes: AtomicU64,
     /// Gateway memory used by object copies for one-sided reads.
     pub open_loaded_bytes: AtomicU64,
-    pub opens: AtomicU64,
+    pub opened_handles: AtomicU64,
     /// Opens that were rejected because they exceeded a user's limits.
     pub rejected_opens: AtomicU64,
     /// Handles that were closed because their user lost permission to read the object.
     pub revocations: AtomicU64,
-    pub loads: AtomicU64,
+    pub loaded_copies: AtomicU64,
     /// Requests to load an object into gateway memory that were declined for lack of memory.
     pub declined_loads: AtomicU64,
     /// In-memory object copies that were evicted to make space for another user's copy.
@@ -30,10 +30,10 @@ impl HandleCounters {
             ("open_handles", &self.open_handles),
             ("open_pinned_bytes", &self.open_pinned_bytes),
             ("open_loaded_bytes", &self.open_loaded_bytes),
-            ("handles_opened", &self.opens),
+            ("handles_opened", &self.opened_handles),
             ("handles_rejected", &self.rejected_opens),
             ("handles_revoked", &self.revocations),
-            ("copies_loaded", &self.loads),
+            ("copies_loaded", &self.loaded_copies),
             ("copies_declined", &self.declined_loads),
             ("copies_evicted", &self.evictions),
         ]

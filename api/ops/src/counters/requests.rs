@@ -25,7 +25,7 @@ pub enum RequestTransport {
     #[default]
     Http,
     /// HTTP, with the body transferred by RDMA.
-    HttpVerbs,
+    HttpWithRdmaBody,
     /// The native protocol.
     Rdma,
 }
@@ -40,8 +40,8 @@ pub struct RequestCounters {
     latencies: Box<[Histogram]>,
     /// Traffic by operation and transport.
     traffic: Box<[TrafficCounters]>,
-    errors: NamedCounters<AtomicU64>,
-    buckets: NamedCounters<BucketCounters>,
+    errors_by_code: NamedCounters<AtomicU64>,
+    counters_by_bucket: NamedCounters<BucketCounters>,
     /// Maximum number of buckets that get their own counters. The default, 0, disables per-bucket
     /// counters.
     max_buckets: AtomicUsize,
@@ -95,8 +95,8 @@ impl Default for RequestCounters {
             traffic: (0..operation_count * TRANSPORT_NAMES.len())
                 .map(|_| TrafficCounters::default())
                 .collect(),
-            errors: NamedCounters::default(),
-            buckets: NamedCounters::default(),
+            errors_by_code: NamedCounters::default(),
+            counters_by_bucket: NamedCounters::default(),
             max_buckets: AtomicUsize::new(0),
             slow_requests: SlowRequestLog::default(),
         }
@@ -122,7 +122,7 @@ impl RequestCounters {
         name: &str,
         bucket_exists: impl Fn(&str) -> bool,
     ) -> Option<Arc<BucketCounters>> {
-        self.buckets.get_or_insert(
+        self.counters_by_bucket.get_or_insert(
             name,
             self.max_buckets.load(Ordering::Relaxed),
             bucket_exists,
@@ -164,7 +164,10 @@ impl RequestCounters {
             // A response without a body, such as the response to a HEAD, has no error code. Count
             // it under its status instead.
             let code = request.error.map_or_else(status_text, str::to_owned);
-            if let Some(count) = self.errors.get_or_insert(&code, ERROR_CODES_MAX, |_| true) {
+            if let Some(count) = self
+                .errors_by_code
+                .get_or_insert(&code, ERROR_CODES_MAX, |_| true)
+            {
                 add_if_nonzero(&count, 1);
             }
         }
@@ -228,12 +231,12 @@ impl RequestCounters {
                 });
             }
         }
-        let errors = self.errors.snapshot();
+        let errors = self.errors_by_code.snapshot();
         metrics.errors = errors
             .iter()
             .map(|(code, count)| (code.to_string(), load(count)))
             .collect();
-        let buckets = self.buckets.snapshot();
+        let buckets = self.counters_by_bucket.snapshot();
         for (name, counters) in buckets.iter() {
             let (errors, received, sent) = (
                 load(&counters.errors),

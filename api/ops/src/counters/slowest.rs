@@ -45,7 +45,7 @@ pub struct SlowRequestLog {
     threshold_micros: AtomicU64,
     /// End of the current one-minute window, in milliseconds since [`CLOCK_START`].
     window_end_ms: AtomicU64,
-    windows: Mutex<[Vec<SlowRequest>; 2]>,
+    current_and_previous_window: Mutex<[Vec<SlowRequest>; 2]>,
 }
 
 impl SlowRequestLog {
@@ -75,7 +75,7 @@ impl SlowRequestLog {
         request
             .path
             .truncate(request.path.floor_char_boundary(PATH_BYTES_MAX));
-        let mut windows = self.windows.lock();
+        let mut windows = self.current_and_previous_window.lock();
         self.rotate_windows(&mut windows, now_ms);
         let [current_window, _] = &mut *windows;
         let position = current_window.partition_point(|other| other.seconds >= request.seconds);
@@ -90,14 +90,14 @@ impl SlowRequestLog {
     }
 
     fn snapshot_at(&self, now: Duration) -> Vec<SlowRequest> {
-        let mut windows = self.windows.lock();
+        let mut windows = self.current_and_previous_window.lock();
         self.rotate_windows(&mut windows, now.as_millis() as u64);
         let mut requests = windows.concat();
         requests.sort_by(|a, b| b.seconds.total_cmp(&a.seconds));
         requests
     }
 
-    /// Starts a new window if the current one has ended. `windows` is `[current, previous]`.
+    /// Starts a new window if the current one has ended. `current_and_previous_window` is `[current, previous]`.
     fn rotate_windows(&self, windows: &mut [Vec<SlowRequest>; 2], now_ms: u64) {
         let window_end_ms = self.window_end_ms.load(Ordering::Relaxed);
         if now_ms < window_end_ms {

@@ -9,13 +9,13 @@ use tenfour_types::{BucketName, Level};
 /// Key under which the default encryption rule is stored in a bucket's settings.
 pub const DOCUMENT_NAME: &str = "encryption";
 
-/// From this cluster feature level on, every gateway enforces [`Rule::blocks_customer_keys`].
+/// From this cluster feature level on, every gateway enforces [`DefaultEncryptionRule::blocks_customer_keys`].
 pub const BLOCKED_ENCRYPTION_TYPES_LEVEL: Level = Level(4);
 
-/// A bucket's default encryption rule. `Rule::default()` means SSE-S3.
+/// A bucket's default encryption rule. `DefaultEncryptionRule::default()` means SSE-S3.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Rule {
+pub struct DefaultEncryptionRule {
     /// Whether the default is SSE-KMS rather than SSE-S3.
     pub is_kms: bool,
     /// The SSE-KMS key id; `None` for the cluster's default key.
@@ -29,9 +29,9 @@ pub struct Rule {
 }
 
 /// The cached result of parsing the rule that is stored in the bucket's settings.
-struct ParsedRule(Option<Rule>);
+struct ParsedRule(Option<DefaultEncryptionRule>);
 
-impl Rule {
+impl DefaultEncryptionRule {
     /// Returns a bucket's rule, or `None` if it has none. A rule that cannot be parsed is treated
     /// as SSE-S3, so that nothing is stored unencrypted.
     pub fn from_settings(settings: &BucketSettings) -> Option<Self> {
@@ -75,22 +75,25 @@ mod tests {
             let documents = [(DOCUMENT_NAME.to_owned(), text.to_owned())]
                 .into_iter()
                 .collect();
-            Rule::from_settings(&BucketSettings {
+            DefaultEncryptionRule::from_settings(&BucketSettings {
                 documents,
                 ..BucketSettings::default()
             })
         };
-        let rule = Rule {
+        let rule = DefaultEncryptionRule {
             is_kms: true,
             key_id: Some("k".into()),
             bucket_key: true,
-            ..Rule::default()
+            ..DefaultEncryptionRule::default()
         };
         assert_eq!(parse(&rule.to_text()), Some(rule));
-        assert_eq!(parse("odd"), Some(Rule::default()));
-        assert_eq!(Rule::from_settings(&BucketSettings::default()), None);
+        assert_eq!(parse("odd"), Some(DefaultEncryptionRule::default()));
+        assert_eq!(
+            DefaultEncryptionRule::from_settings(&BucketSettings::default()),
+            None
+        );
         assert!(matches!(
-            Rule::default().to_request(),
+            DefaultEncryptionRule::default().to_request(),
             EncryptionRequest::S3
         ));
     }

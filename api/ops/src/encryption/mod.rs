@@ -20,10 +20,10 @@ use crate::attributes;
 use crate::rejection::Rejection;
 use crate::requester::AccessRequest;
 use crate::transfer::{
-    AccessError, Authorize, Destination, OpenObject, PutResult, Source, WriteError,
+    AccessError, Authorize, OpenObject, PutResult, Source, WriteDestination, WriteError,
 };
 use crate::{Backend, OpError};
-use bucket_default::Rule;
+use bucket_default::DefaultEncryptionRule;
 use permission::KeyAuthorization;
 use sealed::{EncryptionGuard, KeyedSource};
 use tenfour_encryption::DataKey;
@@ -43,16 +43,16 @@ pub struct EncryptionSettings {
 /// How one write is encrypted. The default value means no encryption.
 #[derive(Default)]
 pub struct WriteEncryption {
-    data_key: Option<(DataKey, Encryption)>,
+    data_key_and_params: Option<(DataKey, Encryption)>,
     customer_key: Option<CustomerKey>,
     /// The SSE-KMS key name exactly as the client specified it. The object stores the resolved key
     /// id instead.
-    key_name: Option<String>,
+    requested_kms_key_name: Option<String>,
     /// The bucket's default encryption rule when the write started. The write fails if that rule
     /// changes before the commit. `None` if the write does not depend on the rule, because the
     /// request chose SSE-S3 or SSE-KMS itself or belongs to an existing upload. `Some(None)` if the
     /// bucket had no rule.
-    bucket_rule_at_start: Option<Option<Rule>>,
+    bucket_rule_at_start: Option<Option<DefaultEncryptionRule>>,
     /// The requester's authorization to use the key; `None` for the gateway's own writes.
     key_authorization: Option<KeyAuthorization>,
 }
@@ -66,8 +66,8 @@ impl WriteEncryption {
         encryption_request: Option<EncryptionRequest>,
     ) -> Result<Self, OpError> {
         let mut write_encryption =
-            Self::generate(backend, access_request.bucket(), encryption_request).await?;
-        if let Some((_, encryption)) = &write_encryption.data_key {
+            Self::with_new_data_key(backend, access_request.bucket(), encryption_request).await?;
+        if let Some((_, encryption)) = &write_encryption.data_key_and_params {
             let key_authorization = KeyAuthorization::authorize(
                 backend,
                 access_request,
@@ -86,23 +86,23 @@ impl WriteEncryption {
         backend: &dyn Backend,
         bucket: &BucketName,
     ) -> Result<Self, OpError> {
-        Self::generate(backend, bucket, None).await
+        Self::with_new_data_key(backend, bucket, None).await
     }
 
     /// Like `for_bucket_default`, but for an object that is copied from another S3 store. If the
     /// original is encrypted and the bucket has no default encryption, uses SSE-S3.
-    pub async fn for_copy(
+    pub async fn for_copy_from_remote(
         backend: &dyn Backend,
         bucket: &BucketName,
         is_original_encrypted: bool,
     ) -> Result<Self, OpError> {
-        let has_default = Rule::for_bucket(&backend.config(), bucket).is_some();
+        let has_default = DefaultEncryptionRule::for_bucket(&backend.config(), bucket).is_some();
         let encryption_request =
             (is_original_encrypted && !has_default).then_some(EncryptionRequest::S3);
-        Self::generate(backend, bucket, encryption_request).await
+        Self::with_new_data_key(backend, bucket, encryption_request).await
     }
 
-    async fn generate(
+    async fn with_new_data_key(
         backend: &dyn Backend,
         bucket: &BucketName,
         encryption_request: Option<EncryptionRequest>,
@@ -115,8 +115,8 @@ impl WriteEncryption {
             ),
             Some(encryption_request) => (encryption_request, None),
             None => {
-                let rule = Rule::for_bucket(&config, bucket);
-                match rule.clone().or_else(|| cluster_default(backend)) {
+                let rule = DefaultEncryptionRule::for_bucket(&config, bucket);
+                match rule.clone().or_else(|| fallback_encryption_rule(backend)) {
                     Some(default_rule) => (default_rule.to_request(), Some(rule)),
                     None => {
                         return Ok(Self {
@@ -137,9 +137,9 @@ impl WriteEncryption {
             EncryptionRequest::Customer(key) => (Some(key), None),
         };
         Ok(Self {
-            data_key: Some(data_key),
+            data_key_and_params: Some(data_key),
             customer_key,
-            key_name,
+            requested_kms_key_name: key_name,
             bucket_rule_at_start,
             key_authorization: None,
         })
@@ -200,7 +200,7 @@ impl WriteEncryption {
                     ..encryption
                 };
                 Ok(Self {
-                    data_key: Some((data_key, encryption)),
+                    data_key_and_params: Some((data_key, encryption)),
                     customer_key,
                     key_authorization,
                     ..Self::default()
@@ -236,7 +236,7 @@ impl WriteEncryption {
             .await?,
         );
         Ok(Self {
-            data_key: Some((data_key, encryption.clone())),
+            data_key_and_params: Some((data_key, encryption.clone())),
             key_authorization,
             ..Self::default()
         })
@@ -244,17 +244,20 @@ impl WriteEncryption {
 
     /// Records the encryption in the headers of the new object or upload.
     pub fn add_to_headers(&self, headers: &mut Headers) {
-        if let Some((_, encryption)) = &self.data_key {
+        if let Some((_, encryption)) = &self.data_key_and_params {
             attributes::put_encryption(headers, encryption);
         }
-        if let Some(name) = &self.key_name {
-            attributes::put_key_name(headers, name);
+        if let Some(name) = &self.requested_kms_key_name {
+            attributes::put_kms_key_name(headers, name);
         }
     }
 
     /// Returns the encryption headers of the response.
     pub fn response_headers(&self) -> Vec<(&'static str, String)> {
-        let encryption = self.data_key.as_ref().map(|(_, encryption)| encryption);
+        let encryption = self
+            .data_key_and_params
+            .as_ref()
+            .map(|(_, encryption)| encryption);
         let headers = response_headers::for_object(encryption, self.customer_key.as_ref());
         headers
             .into_iter()
@@ -264,8 +267,11 @@ impl WriteEncryption {
 
     /// Wraps `authorizer` with further checks: the bucket's default encryption must be unchanged,
     /// the key must still be usable, and the requester must still be allowed to use it.
-    pub fn guard<'a>(&'a self, authorizer: &'a dyn Authorize) -> EncryptionGuard<'a> {
-        let encryption = self.data_key.as_ref().map(|(_, encryption)| encryption);
+    pub fn guard_authorizer<'a>(&'a self, authorizer: &'a dyn Authorize) -> EncryptionGuard<'a> {
+        let encryption = self
+            .data_key_and_params
+            .as_ref()
+            .map(|(_, encryption)| encryption);
         EncryptionGuard::new(
             authorizer,
             self.bucket_rule_at_start.as_ref(),
@@ -276,7 +282,9 @@ impl WriteEncryption {
     /// Returns the encryption parameters, including the wrapped data key, or `None` for an
     /// unencrypted write.
     pub fn encryption(&self) -> Option<&Encryption> {
-        self.data_key.as_ref().map(|(_, encryption)| encryption)
+        self.data_key_and_params
+            .as_ref()
+            .map(|(_, encryption)| encryption)
     }
 
     /// Attaches the data key to `source`, so that the PUT pipeline encrypts the source's data.
@@ -284,7 +292,7 @@ impl WriteEncryption {
         KeyedSource {
             source,
             data_key: self
-                .data_key
+                .data_key_and_params
                 .as_ref()
                 .map(|(key, encryption)| (key, encryption.kind)),
         }
@@ -295,10 +303,10 @@ impl WriteEncryption {
         &self,
         backend: &dyn Backend,
         authorizer: &dyn Authorize,
-        destination: Destination,
+        destination: WriteDestination,
         source: &mut dyn Source,
     ) -> Result<PutResult, WriteError> {
-        let authorizer = self.guard(authorizer);
+        let authorizer = self.guard_authorizer(authorizer);
         let result = backend
             .put(&authorizer, destination, &mut self.attach_key(source))
             .await;
@@ -317,14 +325,14 @@ impl WriteEncryption {
 async fn check_sse_c_allowed(
     backend: &dyn Backend,
     bucket: &BucketName,
-) -> Result<Option<Rule>, OpError> {
-    let blocks_sse_c = |rule: &Option<Rule>| {
+) -> Result<Option<DefaultEncryptionRule>, OpError> {
+    let blocks_sse_c = |rule: &Option<DefaultEncryptionRule>| {
         rule.as_ref()
             .is_some_and(|rule| rule.blocks_customer_keys == Some(true))
     };
-    let mut rule = Rule::for_bucket(&backend.config(), bucket);
+    let mut rule = DefaultEncryptionRule::for_bucket(&backend.config(), bucket);
     if blocks_sse_c(&rule) {
-        rule = Rule::for_bucket(&*backend.refresh_config().await?, bucket);
+        rule = DefaultEncryptionRule::for_bucket(&*backend.refresh_config().await?, bucket);
     }
     if blocks_sse_c(&rule) {
         Err(AccessError::Denied.into())
@@ -335,14 +343,17 @@ async fn check_sse_c_allowed(
 
 /// Returns the rule for buckets that have none: SSE-S3 if `encrypt_by_default` is set and the
 /// cluster's feature level supports encryption, and otherwise `None`.
-pub fn cluster_default(backend: &dyn Backend) -> Option<Rule> {
+pub fn fallback_encryption_rule(backend: &dyn Backend) -> Option<DefaultEncryptionRule> {
     (backend.encryption_settings().encrypt_by_default
         && backend.feature_level() >= OBJECT_VERSIONING_LEVEL)
-        .then(Rule::default)
+        .then(DefaultEncryptionRule::default)
 }
 
 /// Checks that objects can be stored under `rule`, by generating a trial data key.
-pub async fn validate_default_rule(backend: &dyn Backend, rule: &Rule) -> Result<(), OpError> {
+pub async fn validate_default_rule(
+    backend: &dyn Backend,
+    rule: &DefaultEncryptionRule,
+) -> Result<(), OpError> {
     Ok(backend
         .keys()
         .generate_data_key(&backend.config(), &rule.to_request())
@@ -440,7 +451,7 @@ pub fn may_decrypt(
     permission::is_allowed(backend, access_request, encryption, actions)
         && !backend
             .keys()
-            .is_key_unusable(&backend.config(), encryption)
+            .is_key_disabled(&backend.config(), encryption)
 }
 
 /// Whether a response may include an object's checksums although the client did not request them.

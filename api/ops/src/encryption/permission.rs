@@ -26,7 +26,8 @@ pub(super) async fn authorize_key_actions(
     actions: &[&str],
 ) -> Result<(), OpError> {
     let (keys, requester) = (backend.keys(), access_request.requester());
-    let check_with_config = |config: &Config| decide(&keys, requester, config, encryption, actions);
+    let check_with_config =
+        |config: &Config| check_key_permissions(&keys, requester, config, encryption, actions);
     match check_with_config(&backend.config()) {
         Err(_) if !requester.is_anonymous() => {
             Ok(check_with_config(&*backend.refresh_config().await?)?)
@@ -43,7 +44,7 @@ pub(super) fn is_allowed(
     encryption: &Encryption,
     actions: &[&str],
 ) -> bool {
-    decide(
+    check_key_permissions(
         &backend.keys(),
         &access_request.requester().unaudited(),
         &backend.config(),
@@ -53,7 +54,7 @@ pub(super) fn is_allowed(
     .is_ok()
 }
 
-fn decide(
+fn check_key_permissions(
     key_manager: &KeyManager,
     requester: &Requester,
     config: &Config,
@@ -63,7 +64,7 @@ fn decide(
     match key_manager.restricted_key_arn(config, encryption) {
         Some(key_arn) => actions
             .iter()
-            .try_for_each(|action| requester.authorize_use(config, action, &key_arn)),
+            .try_for_each(|action| requester.authorize_key_or_remote_use(config, action, &key_arn)),
         None => Ok(()),
     }
 }
@@ -98,7 +99,7 @@ impl KeyAuthorization {
         config: &Config,
         encryption: &Encryption,
     ) -> Result<(), AccessError> {
-        decide(
+        check_key_permissions(
             &self.keys,
             &self.requester,
             config,
@@ -109,6 +110,6 @@ impl KeyAuthorization {
 
     /// Whether the key has become unusable, which would make the new data unreadable.
     pub(super) fn is_key_unusable(&self, config: &Config, encryption: &Encryption) -> bool {
-        self.keys.is_key_unusable(config, encryption)
+        self.keys.is_key_disabled(config, encryption)
     }
 }

@@ -10,7 +10,7 @@ use tenfour_erasure::Md5;
 use tenfour_kms::{CustomerKey, EncryptionRequest};
 
 /// `AES256` (SSE-S3) or `aws:kms` (SSE-KMS).
-pub const METHOD_HEADER: &str = "x-amz-server-side-encryption";
+pub const SSE_METHOD_HEADER: &str = "x-amz-server-side-encryption";
 /// The SSE-KMS key id.
 pub const KEY_ID_HEADER: &str = "x-amz-server-side-encryption-aws-kms-key-id";
 /// The SSE-KMS encryption context: base64-encoded JSON.
@@ -75,7 +75,7 @@ pub fn parse_for_write<T: AsRef<str>>(
 ) -> Result<Option<EncryptionRequest>, Rejection> {
     let header_value = |name: &str| get_header(name).map(|value| value.as_ref().to_owned());
     let (method, key_id, context) = (
-        header_value(METHOD_HEADER),
+        header_value(SSE_METHOD_HEADER),
         header_value(KEY_ID_HEADER),
         header_value(CONTEXT_HEADER),
     );
@@ -226,12 +226,12 @@ mod tests {
     fn each_mode_is_parsed_from_its_headers() {
         assert!(matches!(parse(&[]), Ok(None)));
         assert!(matches!(
-            parse(&[(METHOD_HEADER, AES256)]),
+            parse(&[(SSE_METHOD_HEADER, AES256)]),
             Ok(Some(EncryptionRequest::S3))
         ));
         let context = BASE64.encode("{\"a\":\"b\"}");
         let kms_result = parse(&[
-            (METHOD_HEADER, AWS_KMS),
+            (SSE_METHOD_HEADER, AWS_KMS),
             (KEY_ID_HEADER, "k"),
             (CONTEXT_HEADER, &context),
             (BUCKET_KEY_HEADER, "True"),
@@ -262,17 +262,17 @@ mod tests {
     #[test]
     fn invalid_headers_are_rejected_like_s3() {
         assert_rejected(
-            &[(METHOD_HEADER, "aes256")],
+            &[(SSE_METHOD_HEADER, "aes256")],
             "InvalidArgument",
             "not supported",
         );
         assert_rejected(
-            &[(METHOD_HEADER, AWS_KMS_DSSE)],
+            &[(SSE_METHOD_HEADER, AWS_KMS_DSSE)],
             "NotImplemented",
             "aws:kms",
         );
         assert_rejected(
-            &[(METHOD_HEADER, AES256), (KEY_ID_HEADER, "k")],
+            &[(SSE_METHOD_HEADER, AES256), (KEY_ID_HEADER, "k")],
             "InvalidArgument",
             "requires HTTP header",
         );
@@ -284,7 +284,7 @@ mod tests {
         for malformed_context in ["{}", "e30", "WzFd", "eyJhIjoxfQ=="] {
             assert_rejected(
                 &[
-                    (METHOD_HEADER, AWS_KMS),
+                    (SSE_METHOD_HEADER, AWS_KMS),
                     (CONTEXT_HEADER, malformed_context),
                 ],
                 "InvalidArgument",
@@ -294,7 +294,10 @@ mod tests {
         let long_context =
             BASE64.encode(format!("{{\"a\":\"{}\"}}", "x".repeat(CONTEXT_BYTES_MAX)));
         assert_rejected(
-            &[(METHOD_HEADER, AWS_KMS), (CONTEXT_HEADER, &long_context)],
+            &[
+                (SSE_METHOD_HEADER, AWS_KMS),
+                (CONTEXT_HEADER, &long_context),
+            ],
             "InvalidArgument",
             "longer",
         );
@@ -304,7 +307,7 @@ mod tests {
             (OBJECT_KEY_HEADERS.md5, MD5),
         );
         assert_rejected(
-            &[algorithm, key, md5, (METHOD_HEADER, AES256)],
+            &[algorithm, key, md5, (SSE_METHOD_HEADER, AES256)],
             "InvalidArgument",
             "incompatible",
         );

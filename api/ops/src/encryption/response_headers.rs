@@ -1,8 +1,8 @@
 //! Response headers that describe an object's encryption.
 
 use super::request_headers::{
-    AES256, AWS_KMS, BUCKET_KEY_HEADER, CONTEXT_HEADER, KEY_ID_HEADER, METHOD_HEADER,
-    OBJECT_KEY_HEADERS, key_md5,
+    AES256, AWS_KMS, BUCKET_KEY_HEADER, CONTEXT_HEADER, KEY_ID_HEADER, OBJECT_KEY_HEADERS,
+    SSE_METHOD_HEADER, key_md5,
 };
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -22,13 +22,13 @@ pub fn for_object(
         return Vec::new();
     };
     match encryption.kind {
-        EncryptionKind::S3 => vec![(METHOD_HEADER, AES256.to_owned())],
+        EncryptionKind::S3 => vec![(SSE_METHOD_HEADER, AES256.to_owned())],
         EncryptionKind::Kms => {
             let bucket_key_header = encryption
                 .bucket_key
                 .then(|| (BUCKET_KEY_HEADER, "true".to_owned()));
             let kms_headers = [
-                (METHOD_HEADER, AWS_KMS.to_owned()),
+                (SSE_METHOD_HEADER, AWS_KMS.to_owned()),
                 (KEY_ID_HEADER, encryption.key_id.clone()),
             ];
             kms_headers.into_iter().chain(bucket_key_header).collect()
@@ -71,11 +71,11 @@ mod tests {
         };
         assert_eq!(
             header_names(EncryptionKind::S3).collect::<Vec<_>>(),
-            [METHOD_HEADER]
+            [SSE_METHOD_HEADER]
         );
         assert_eq!(
             header_names(EncryptionKind::Kms).collect::<Vec<_>>(),
-            [METHOD_HEADER, KEY_ID_HEADER, BUCKET_KEY_HEADER]
+            [SSE_METHOD_HEADER, KEY_ID_HEADER, BUCKET_KEY_HEADER]
         );
         assert_eq!(
             header_names(EncryptionKind::Customer).collect::<Vec<_>>(),

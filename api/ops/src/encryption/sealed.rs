@@ -1,7 +1,7 @@
 //! Wrappers that add encryption to a write: `KeyedSource` wraps its data source, and
 //! `EncryptionGuard` wraps its authorizer.
 
-use super::bucket_default::Rule;
+use super::bucket_default::DefaultEncryptionRule;
 use super::permission::KeyAuthorization;
 use crate::transfer::{
     AccessError, Authorize, BodySummary, ComputedDigests, EventOrigin, Source, SourceError,
@@ -65,7 +65,7 @@ impl Source for KeyedSource<'_> {
 /// key is usable and that the requester may use it.
 pub struct EncryptionGuard<'a> {
     inner: &'a dyn Authorize,
-    bucket_rule_at_start: Option<&'a Option<Rule>>,
+    bucket_rule_at_start: Option<&'a Option<DefaultEncryptionRule>>,
     key_authorization: Option<(&'a KeyAuthorization, &'a Encryption)>,
     has_encryption_changed: AtomicBool,
 }
@@ -73,7 +73,7 @@ pub struct EncryptionGuard<'a> {
 impl<'a> EncryptionGuard<'a> {
     pub(super) fn new(
         inner: &'a dyn Authorize,
-        bucket_rule_at_start: Option<&'a Option<Rule>>,
+        bucket_rule_at_start: Option<&'a Option<DefaultEncryptionRule>>,
         key_authorization: Option<(&'a KeyAuthorization, &'a Encryption)>,
     ) -> Self {
         Self {
@@ -98,7 +98,8 @@ impl Authorize for EncryptionGuard<'_> {
         let mut has_changed = self
             .bucket_rule_at_start
             .is_some_and(|bucket_rule_at_start| {
-                Rule::from_settings(&config.bucket_settings(bucket.id)) != *bucket_rule_at_start
+                DefaultEncryptionRule::from_settings(&config.bucket_settings(bucket.id))
+                    != *bucket_rule_at_start
             });
         if let Some((key_authorization, encryption)) = self.key_authorization {
             key_authorization.check(config, encryption)?;
@@ -153,12 +154,15 @@ mod tests {
     #[test]
     fn write_with_stale_default_is_rejected() {
         let mut config = Config::default();
-        let (no_default, sse_s3_default) = (None, Some(Rule::default()));
+        let (no_default, sse_s3_default) = (None, Some(DefaultEncryptionRule::default()));
         let guard = EncryptionGuard::new(&AllowAll, Some(&no_default), None);
         assert!(guard.check(&config).is_ok() && !guard.has_encryption_changed());
-        let documents = [(DOCUMENT_NAME.to_owned(), Rule::default().to_text())]
-            .into_iter()
-            .collect();
+        let documents = [(
+            DOCUMENT_NAME.to_owned(),
+            DefaultEncryptionRule::default().to_text(),
+        )]
+        .into_iter()
+        .collect();
         config.settings.insert(
             BucketId(1),
             Arc::new(BucketSettings {
@@ -196,7 +200,7 @@ mod tests {
             context: None,
             bucket_key: false,
         };
-        for (key_json, is_allowed, has_changed) in [
+        for (key_json, is_allowed, expects_encryption_changed) in [
             ("{\"id\":\"a\"}", true, false),
             ("{\"id\":\"a\",\"state\":\"disabled\"}", false, true),
             ("{\"id\":\"a\",\"restricted\":true}", false, false),
@@ -216,7 +220,7 @@ mod tests {
                 EncryptionGuard::new(&AllowAll, None, Some((&key_authorization, &encryption)));
             assert_eq!(
                 (guard.check(&config).is_ok(), guard.has_encryption_changed()),
-                (is_allowed, has_changed),
+                (is_allowed, expects_encryption_changed),
                 "{key_json}"
             );
             assert!(

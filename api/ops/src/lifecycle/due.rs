@@ -55,7 +55,7 @@ fn expiry_midnight(time_ms: u64, days: u32, day_length: Duration) -> u64 {
 }
 
 /// Rounds down to midnight.
-pub fn midnight_before(time_ms: u64, day_length: Duration) -> u64 {
+pub fn round_down_to_midnight(time_ms: u64, day_length: Duration) -> u64 {
     time_ms - time_ms % day_length_in_ms(day_length)
 }
 
@@ -102,7 +102,7 @@ impl Lifecycle {
 
     /// Returns the expiry of a delete marker that is its key's only version. The marker expires
     /// immediately if a rule sets `ExpiredObjectDeleteMarker`, and otherwise like an object.
-    pub fn marker_expiry(
+    pub fn lone_delete_marker_expiry(
         &self,
         object: &LifecycleObject<'_>,
         day_length: Duration,
@@ -240,8 +240,8 @@ mod tests {
         );
         assert_eq!(
             (
-                midnight_before(NOON_MS, DEFAULT_DAY_LENGTH),
-                midnight_before(DAY_MS, DEFAULT_DAY_LENGTH)
+                round_down_to_midnight(NOON_MS, DEFAULT_DAY_LENGTH),
+                round_down_to_midnight(DAY_MS, DEFAULT_DAY_LENGTH)
             ),
             (10 * DAY_MS, DAY_MS)
         );
@@ -396,7 +396,7 @@ mod tests {
         ]);
         let expiry_ms = |lifecycle: &Lifecycle| {
             lifecycle
-                .marker_expiry(&test_object("k", 0, &[]), DEFAULT_DAY_LENGTH)
+                .lone_delete_marker_expiry(&test_object("k", 0, &[]), DEFAULT_DAY_LENGTH)
                 .map(|expiry| expiry.expires_at_ms)
         };
         assert_eq!(expiry_ms(&marker_lifecycle), Some(NOON_MS));

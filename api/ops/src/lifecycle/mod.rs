@@ -7,7 +7,7 @@ mod due;
 mod walk;
 
 pub use cache::RulesCache;
-pub use due::{Expiry, LifecycleObject, midnight_before};
+pub use due::{Expiry, LifecycleObject, round_down_to_midnight};
 pub use walk::{ExpiredEntry, ExpiryScan};
 
 use serde::{Deserialize, Serialize};
@@ -143,12 +143,12 @@ impl Lifecycle {
 
 impl Rule {
     /// Whether the rule expires objects or versions.
-    pub fn affects_versions(&self) -> bool {
+    pub fn expires_objects_or_versions(&self) -> bool {
         self.expiration.is_some() || self.noncurrent.is_some()
     }
 
     /// Whether the rule aborts uploads.
-    pub fn affects_uploads(&self) -> bool {
+    pub fn aborts_uploads(&self) -> bool {
         self.abort_days.is_some()
     }
 }
@@ -197,8 +197,8 @@ mod tests {
             abort_days: Some(1),
             ..Rule::default()
         };
-        let prefixes = |specs: &[(&str, bool)]| {
-            let rules = specs
+        let prefixes = |prefixes_and_enabled_flags: &[(&str, bool)]| {
+            let rules = prefixes_and_enabled_flags
                 .iter()
                 .map(|(prefix, is_enabled)| rule(prefix, *is_enabled))
                 .collect();
@@ -206,7 +206,7 @@ mod tests {
                 rules,
                 transition_minimum: None,
             }
-            .prefixes(Rule::affects_uploads)
+            .prefixes(Rule::aborts_uploads)
         };
         assert_eq!(
             prefixes(&[("b/", true), ("a/b/", true), ("a/", true), ("a/c", true)]),
@@ -219,7 +219,7 @@ mod tests {
                 rules: vec![rule("", true)],
                 transition_minimum: None
             }
-            .prefixes(Rule::affects_versions)
+            .prefixes(Rule::expires_objects_or_versions)
             .is_empty()
         );
     }

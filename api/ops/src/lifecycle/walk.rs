@@ -12,13 +12,13 @@ pub enum ExpiredEntry {
     /// A noncurrent version or delete marker.
     Version(VersionEntry),
     /// A delete marker that is the only version of its key.
-    Marker(VersionEntry),
+    LoneDeleteMarker(VersionEntry),
 }
 
 /// State of a scan over a version listing, which is sorted by key and then from newest to oldest.
 #[derive(Default)]
 pub struct ExpiryScan {
-    key: String,
+    current_key: String,
     /// Modification time of the last version processed. The next (older) version of the same key
     /// became noncurrent at this time.
     successor_modified_ms: u64,
@@ -38,21 +38,25 @@ impl ExpiryScan {
         rules: &Lifecycle,
         (now_ms, day_length): (u64, Duration),
     ) -> [Option<ExpiredEntry>; 2] {
-        let is_new_key = entry.is_latest || entry.key != self.key;
-        let previous_marker = if is_new_key { self.finish() } else { None };
+        let is_first_version_of_key = entry.is_latest || entry.key != self.current_key;
+        let previous_key_marker = if is_first_version_of_key {
+            self.finish()
+        } else {
+            None
+        };
         let (modified_ms, is_marker) = (entry.modified_ms, entry.attributes.is_marker);
         let object = LifecycleObject::new(&entry.key, entry.size, &entry.attributes, modified_ms);
         let is_due = |expiry: Option<super::Expiry<'_>>| {
             expiry.is_some_and(|expiry| expiry.expires_at_ms <= now_ms)
         };
-        let expired_entry = if is_new_key {
+        let expired_entry = if is_first_version_of_key {
             let has_expired = is_due(if is_marker {
-                rules.marker_expiry(&object, day_length)
+                rules.lone_delete_marker_expiry(&object, day_length)
             } else {
                 rules.object_expiry(&object, day_length)
             });
             self.noncurrent_count = 0;
-            self.key.clone_from(&entry.key);
+            self.current_key.clone_from(&entry.key);
             if is_marker {
                 self.pending_marker = has_expired.then_some(entry);
                 None
@@ -76,13 +80,15 @@ impl ExpiryScan {
                 .then_some(ExpiredEntry::Version(entry))
         };
         self.successor_modified_ms = modified_ms;
-        [previous_marker, expired_entry]
+        [previous_key_marker, expired_entry]
     }
 
     /// Finishes the current key. Returns the key's delete marker if the marker has expired and is
     /// the key's only version.
     pub fn finish(&mut self) -> Option<ExpiredEntry> {
-        self.pending_marker.take().map(ExpiredEntry::Marker)
+        self.pending_marker
+            .take()
+            .map(ExpiredEntry::LoneDeleteMarker)
     }
 }
 
@@ -147,7 +153,7 @@ mod tests {
             .map(|expired_entry| match expired_entry {
                 ExpiredEntry::Object(entry) => format_label(("object", entry)),
                 ExpiredEntry::Version(entry) => format_label(("version", entry)),
-                ExpiredEntry::Marker(entry) => format_label(("marker", entry)),
+                ExpiredEntry::LoneDeleteMarker(entry) => format_label(("marker", entry)),
             });
         labels.collect::<Vec<_>>().join(" ")
     }
@@ -160,7 +166,7 @@ mod tests {
             noncurrent,
             ..Rule::default()
         };
-        let days_rule = rule(
+        let current_age_rule = rule(
             Some(Expiration {
                 days: Some(1),
                 ..Expiration::default()
@@ -174,7 +180,7 @@ mod tests {
             }),
             None,
         );
-        let age_rule = rule(
+        let noncurrent_age_rule = rule(
             None,
             Some(NoncurrentExpiration {
                 days: 1,
@@ -189,16 +195,26 @@ mod tests {
             }),
         );
         for (rule, now_ms, text, expected_labels) in [
-            (&days_rule, 20, "a1 b5 c15", "object:a1 object:b5"),
-            (&days_rule, 19, "a1 b5 c15", ""),
-            (&days_rule, 30, "a20 a5 b5", "object:a20 object:b5"),
-            (&days_rule, 20, "a5- a1 b5-", "marker:b5"),
-            (&days_rule, 20, "a5- b5- c15-", "marker:a5 marker:b5"),
+            (&current_age_rule, 20, "a1 b5 c15", "object:a1 object:b5"),
+            (&current_age_rule, 19, "a1 b5 c15", ""),
+            (&current_age_rule, 30, "a20 a5 b5", "object:a20 object:b5"),
+            (&current_age_rule, 20, "a5- a1 b5-", "marker:b5"),
+            (&current_age_rule, 20, "a5- b5- c15-", "marker:a5 marker:b5"),
             (&marker_rule, 5, "a5- a1 b5- c5 d5-", "marker:b5 marker:d5"),
-            (&age_rule, 30, "a15 a5 a1", "version:a5 version:a1"),
-            (&age_rule, 20, "a15 a5 a1", "version:a1"),
-            (&age_rule, 30, "a15- a5! a1 b1", "version:a1"),
-            (&age_rule, 30, "a15 a5- a1", "version:a5 version:a1"),
+            (
+                &noncurrent_age_rule,
+                30,
+                "a15 a5 a1",
+                "version:a5 version:a1",
+            ),
+            (&noncurrent_age_rule, 20, "a15 a5 a1", "version:a1"),
+            (&noncurrent_age_rule, 30, "a15- a5! a1 b1", "version:a1"),
+            (
+                &noncurrent_age_rule,
+                30,
+                "a15 a5- a1",
+                "version:a5 version:a1",
+            ),
             (&keep_one_rule, 30, "a15 a5 a1 b9 b8", "version:a1"),
         ] {
             assert_eq!(

@@ -10,7 +10,9 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use tenfour_metadata_client::api::cluster::{BucketChange, BucketSettings};
 pub use tenfour_metadata_client::api::index::replication::DOCUMENT_NAME;
-use tenfour_metadata_client::api::index::replication::{Filter, ReplicationStatus, Scan};
+use tenfour_metadata_client::api::index::replication::{
+    ExistingVersionScan, Filter, ReplicationStatus,
+};
 use tenfour_metadata_client::api::{Bucket, IndexCommand, Precondition};
 use tenfour_types::level::REMOTES_LEVEL;
 use tenfour_types::{Attributes, Level, Versioning};
@@ -88,9 +90,9 @@ impl ReplicationConfig {
         previous: Option<&Self>,
     ) -> Self {
         let has_same_selection = |previous: &&Self| {
-            let previous_filters = enabled(&previous.rules).map(|rule| &rule.filter);
+            let previous_filters = enabled_rules(&previous.rules).map(|rule| &rule.filter);
             previous.destination == destination
-                && previous_filters.eq(enabled(&rules).map(|rule| &rule.filter))
+                && previous_filters.eq(enabled_rules(&rules).map(|rule| &rule.filter))
         };
         let (scan_id, is_resync) = match previous.filter(has_same_selection) {
             Some(previous) => (previous.scan_id, previous.is_resync),
@@ -108,12 +110,12 @@ impl ReplicationConfig {
     /// Returns a bucket's configuration, which is parsed once and cached in `settings`.
     pub fn for_bucket(settings: &BucketSettings) -> Option<Arc<Self>> {
         let text = settings.documents.get(DOCUMENT_NAME)?;
-        // Parsing cannot fail, because only `to_change` writes this document.
+        // Parsing cannot fail, because only `to_bucket_change` writes this document.
         let parse = || serde_json::from_str::<Self>(text).unwrap_or_default();
         Some(settings.memo.get_or_init(parse))
     }
 
-    pub fn to_change(&self) -> BucketChange {
+    pub fn to_bucket_change(&self) -> BucketChange {
         BucketChange::Document {
             name: DOCUMENT_NAME.to_owned(),
             text: Some(serde_json::to_string(self).unwrap_or_default()),
@@ -134,14 +136,14 @@ impl ReplicationConfig {
         self.scan_id
     }
 
-    pub fn scan(&self) -> Scan {
+    pub fn scan(&self) -> ExistingVersionScan {
         let to_filter = |rule: &Rule| Filter {
             includes_existing: rule.filter.includes_existing || self.is_resync,
             ..rule.filter.clone()
         };
-        Scan {
+        ExistingVersionScan {
             id: self.scan_id,
-            filters: enabled(&self.rules).map(to_filter).collect(),
+            filters: enabled_rules(&self.rules).map(to_filter).collect(),
             // Otherwise, reversing the direction would bring back the versions that were deleted at
             // the first site.
             includes_replicas: self.is_resync,
@@ -150,23 +152,23 @@ impl ReplicationConfig {
 
     /// Returns the rule that replicates a version.
     pub fn rule_for(&self, key: &str, attributes: &Attributes) -> Option<&Rule> {
-        enabled(&self.rules)
+        enabled_rules(&self.rules)
             .find(|rule| rule.filter.matches(key, attributes))
             .filter(|rule| rule.filter.includes(attributes))
     }
 
     /// Whether `key` has the prefix of any rule, even of a disabled one.
-    pub fn covers_key(&self, key: &str) -> bool {
+    pub fn key_matches_any_prefix(&self, key: &str) -> bool {
         let mut rules = self.rules.iter();
         rules.any(|rule| key.starts_with(&rule.filter.prefix))
     }
 
     pub fn has_enabled_rule(&self) -> bool {
-        enabled(&self.rules).next().is_some()
+        enabled_rules(&self.rules).next().is_some()
     }
 }
 
-fn enabled(rules: &[Rule]) -> impl Iterator<Item = &Rule> {
+fn enabled_rules(rules: &[Rule]) -> impl Iterator<Item = &Rule> {
     rules.iter().filter(|rule| !rule.is_disabled)
 }
 
@@ -177,10 +179,14 @@ fn new_scan_id() -> u64 {
 /// Prepares a command that may add a version for replication: sets the version id's `order` to the
 /// current time, and marks the version as pending if a rule selects it. The commit is rejected if
 /// `settings` are stale, so a new rule cannot miss a version.
-pub fn prepare(mut command: IndexCommand, settings: &BucketSettings, level: Level) -> IndexCommand {
+pub fn apply_replication_rules(
+    mut command: IndexCommand,
+    settings: &BucketSettings,
+    feature_level: Level,
+) -> IndexCommand {
     // Check for `Off` only: concurrent updates can leave a bucket with both suspended versioning
     // and a replication configuration.
-    if settings.versioning == Versioning::Off || level < REMOTES_LEVEL {
+    if settings.versioning == Versioning::Off || feature_level < REMOTES_LEVEL {
         return command;
     }
     let (key, new_version, manifest) = match &mut command {
@@ -190,7 +196,7 @@ pub fn prepare(mut command: IndexCommand, settings: &BucketSettings, level: Leve
             manifest,
             ..
         }
-        | IndexCommand::CompleteVersion {
+        | IndexCommand::CompleteVersionedUpload {
             key,
             new_version,
             manifest,
@@ -199,12 +205,12 @@ pub fn prepare(mut command: IndexCommand, settings: &BucketSettings, level: Leve
         IndexCommand::DeleteVersion {
             key,
             version: None,
-            marker,
+            marker_params: marker,
             ..
         } => (key, marker, None),
         // Queue an imported version as if a client had written it. Do not queue a replica, which
         // already has a replication status.
-        IndexCommand::PlaceVersion {
+        IndexCommand::InsertCopiedVersion {
             key,
             manifest,
             attributes,
@@ -245,7 +251,7 @@ pub fn prepare(mut command: IndexCommand, settings: &BucketSettings, level: Leve
             bucket,
             key,
             conditions,
-            marker,
+            marker_params: marker,
             deleted_ms,
             ..
         } if !matches!(conditions.object, Precondition::Version(_)) => {
@@ -301,11 +307,11 @@ mod tests {
                     object: precondition,
                     ..DeleteConditions::default()
                 },
-                marker: NewVersion::default(),
+                marker_params: NewVersion::default(),
                 deleted_ms: 1,
                 bypass_governance: false,
             };
-            let command = prepare(command, &settings, Level::NEWEST);
+            let command = apply_replication_rules(command, &settings, Level::NEWEST);
             matches!(command, IndexCommand::AddReplicatedMarker { .. })
         };
         let is_queued =
@@ -334,11 +340,11 @@ mod tests {
         let config = config(vec![disabled_rule], None);
         assert_eq!(config.rule_for("a/1", &Attributes::default()), None);
         assert!(config.scan().filters.is_empty() && !config.has_enabled_rule());
-        assert!(config.covers_key("a/1") && !config.covers_key("b/1"));
+        assert!(config.key_matches_any_prefix("a/1") && !config.key_matches_any_prefix("b/1"));
     }
 
     #[test]
-    fn only_a_changed_selection_or_a_resync_starts_a_new_scan() {
+    fn only_changed_filters_or_a_resync_start_a_new_scan() {
         let first = config(vec![rule("a/", true)], None);
         let config_with_prefix = |prefix| config(vec![rule(prefix, true)], Some(&first));
         assert_eq!(config_with_prefix("a/").scan_id(), first.scan_id());

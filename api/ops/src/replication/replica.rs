@@ -47,7 +47,7 @@ pub fn bucket_fingerprint(bucket: &Bucket) -> String {
 /// Returns the request headers that carry a version's id, time and ETag to the destination.
 pub fn request_headers(identity: &VersionIdentity) -> Vec<(&'static str, String)> {
     let mut headers = vec![
-        (VERSION_HEADER, identity.id.to_marker()),
+        (VERSION_HEADER, identity.id.to_listing_marker()),
         (MODIFIED_HEADER, identity.modified_ms.to_string()),
     ];
     headers.extend(identity.etag.map(|etag| (ETAG_HEADER, etag.to_string())));
@@ -56,9 +56,9 @@ pub fn request_headers(identity: &VersionIdentity) -> Vec<(&'static str, String)
 
 /// The original version's id, time and ETag, parsed from a replication request.
 #[derive(Clone, Debug)]
-pub struct Replica(VersionIdentity);
+pub struct ReplicaIdentity(VersionIdentity);
 
-impl Replica {
+impl ReplicaIdentity {
     /// Parses the replication headers. Returns `None` if the request has none of them.
     pub fn parse(get_header: impl Fn(&str) -> Option<String>) -> Result<Option<Self>, Rejection> {
         let [version, modified, etag] =
@@ -66,20 +66,21 @@ impl Replica {
         if version.is_none() && modified.is_none() && etag.is_none() {
             return Ok(None);
         }
-        let invalid = |name: &str| {
+        let invalid_header_error = |name: &str| {
             let message = format!("The replication request's {name} header is missing or invalid.");
             Rejection::new("InvalidArgument", message)
         };
         let id = match version.and_then(|text| text.parse().ok()) {
             // Limit `order`, because later writes of the key must be able to use higher values.
             Some(VersionRef::Id(id)) if id.foreign.is_some() || id.order <= TIME_MS_MAX => id,
-            _ => return Err(invalid(VERSION_HEADER)),
+            _ => return Err(invalid_header_error(VERSION_HEADER)),
         };
         let modified_ms = modified
             .and_then(|text| text.parse::<u64>().ok())
             .filter(|modified_ms| *modified_ms <= TIME_MS_MAX)
-            .ok_or_else(|| invalid(MODIFIED_HEADER))?;
-        let etag = etag.map(|text| parse_etag(&text).ok_or_else(|| invalid(ETAG_HEADER)));
+            .ok_or_else(|| invalid_header_error(MODIFIED_HEADER))?;
+        let etag =
+            etag.map(|text| parse_etag(&text).ok_or_else(|| invalid_header_error(ETAG_HEADER)));
         Ok(Some(Self(VersionIdentity {
             id,
             modified_ms,
@@ -110,7 +111,7 @@ impl Replica {
     }
 
     /// Fails unless the request's bucket can receive replicas.
-    pub async fn check_bucket(
+    pub async fn check_bucket_accepts_replicas(
         backend: &dyn Backend,
         access: &AccessRequest,
     ) -> Result<(), Rejection> {
@@ -142,7 +143,7 @@ impl Replica {
     }
 
     /// Commits this replica as a delete marker, and returns its version id.
-    pub async fn add_marker(
+    pub async fn commit_delete_marker(
         &self,
         backend: &dyn Backend,
         access: &AccessRequest,
@@ -151,7 +152,7 @@ impl Replica {
         let build_command = |bucket: &AuthorizedBucket, command_id| {
             let mut manifest = Manifest::delete_marker(command_id, self.0.modified_ms);
             ReplicationStatus::Replica.write_to(&mut manifest.headers);
-            IndexCommand::PlaceVersion {
+            IndexCommand::InsertCopiedVersion {
                 bucket: bucket.id,
                 key: key.clone(),
                 manifest,
@@ -178,7 +179,7 @@ mod tests {
             let header = headers.iter().find(|(header_name, _)| *header_name == name);
             header.map(|(_, value)| value.clone())
         };
-        Ok(Replica::parse(get_header)?.map(|replica| replica.0))
+        Ok(ReplicaIdentity::parse(get_header)?.map(|replica| replica.0))
     }
 
     #[test]

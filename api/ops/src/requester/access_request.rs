@@ -1,11 +1,12 @@
 //! Authorizes requests for a bucket and its objects.
 
-use super::bucket_policies::{BucketPolicies, PublicAccessBlock, uses_object_tags};
+use super::bucket_policies::{ParsedBucketPolicy, PublicAccessBlock, may_use_object_tags};
 use super::{
-    AccessQuery, RequestContext, Requester, Verdict, identity_policies, overwrite_condition_keys,
+    ActionOnResource, RequestContext, Requester, Verdict, identity_policies,
+    overwrite_condition_keys,
 };
-use crate::actions::{self, PUT_OBJECT, applies_to_existing_object, is_allowed_for_initiator};
-use crate::condition_keys::ConditionValue;
+use crate::actions::{self, PUT_OBJECT, is_allowed_for_initiator, may_depend_on_existing_object};
+use crate::condition_keys::ConditionKeyValue;
 use crate::stored_acls;
 use crate::transfer::{AccessError, Authorize, EventOrigin};
 use crate::{Backend, OpError};
@@ -46,7 +47,7 @@ struct AccessDetails {
     /// headers.
     extra_condition_keys: Vec<(String, String)>,
     /// Lower-case prefixes of the condition keys that must not be taken from the request's headers.
-    ignored_prefixes: &'static [&'static str],
+    ignored_condition_key_prefixes: &'static [&'static str],
     object: ObjectState,
     /// Canonical id of the principal that initiated the request's multipart upload.
     initiator: Option<String>,
@@ -114,7 +115,7 @@ impl AccessRequest {
             return;
         };
         context.trail().record_error(code);
-        let (principal, reason) = match context.verdict() {
+        let (principal, reason) = match context.first_verdict() {
             Some(verdict) if verdict.resource == self.details.resource => return,
             Some(Verdict {
                 principal,
@@ -174,7 +175,7 @@ impl AccessRequest {
             key: Some(key.to_owned()),
             resource: self.resource_arn(Some(key)),
             extra_condition_keys: self.details.extra_condition_keys.clone(),
-            ignored_prefixes: self.details.ignored_prefixes,
+            ignored_condition_key_prefixes: self.details.ignored_condition_key_prefixes,
             prerequisite: self.details.prerequisite.clone(),
             ..AccessDetails::default()
         });
@@ -205,20 +206,20 @@ impl AccessRequest {
     }
 
     /// Like [`Self::with_condition_keys`], but first drops the existing condition keys that start
-    /// with one of the lower-case `ignored_prefixes`. Otherwise a client could satisfy a policy
+    /// with one of the lower-case `ignored_condition_key_prefixes`. Otherwise a client could satisfy a policy
     /// condition with a header that the operation ignores.
     pub fn replacing_condition_keys(
         &self,
         ignored_prefixes: &'static [&'static str],
-        extra_condition_keys: Vec<ConditionValue>,
+        extra_condition_keys: Vec<ConditionKeyValue>,
     ) -> Self {
         let retained_keys = self
             .details
             .extra_condition_keys
             .iter()
-            .filter(|(key, _)| !has_prefix(&key.to_ascii_lowercase(), ignored_prefixes));
+            .filter(|(key, _)| !has_any_prefix(&key.to_ascii_lowercase(), ignored_prefixes));
         self.with_details(AccessDetails {
-            ignored_prefixes,
+            ignored_condition_key_prefixes: ignored_prefixes,
             extra_condition_keys: retained_keys.cloned().chain(extra_condition_keys).collect(),
             ..self.details.clone_without_cached_context()
         })
@@ -241,7 +242,7 @@ impl AccessRequest {
     }
 
     /// Attaches the requested object's attributes; `None` means that the object does not exist.
-    pub fn with_object(&self, attributes: Option<Attributes>) -> Self {
+    pub fn with_object_attributes(&self, attributes: Option<Attributes>) -> Self {
         self.with_details(AccessDetails {
             object: attributes.map_or(ObjectState::Absent, ObjectState::Present),
             ..self.details.clone_without_cached_context()
@@ -298,8 +299,8 @@ impl AccessRequest {
     }
 
     /// Returns whether authorization needs the object's attributes. If so, the caller must look
-    /// them up and attach them with [`AccessRequest::with_object`].
-    pub fn depends_on_object(&self, config: &Config) -> bool {
+    /// them up and attach them with [`AccessRequest::with_object_attributes`].
+    pub fn needs_object_lookup(&self, config: &Config) -> bool {
         let settings = config
             .buckets
             .get(&self.bucket)
@@ -317,16 +318,17 @@ impl AccessRequest {
                 .details
                 .actions
                 .iter()
-                .any(|action| applies_to_existing_object(action))
+                .any(|action| may_depend_on_existing_object(action))
             && (settings
-                .and_then(|settings| BucketPolicies::for_bucket(&self.bucket, settings))
+                .and_then(|settings| ParsedBucketPolicy::for_bucket(&self.bucket, settings))
                 .is_some_and(|policies| policies.uses_object_tags)
                 || settings.is_some_and(stored_acls::are_enabled)
-                || self
-                    .requester
-                    .session
-                    .iter()
-                    .any(|session| session.policies.iter().any(|text| uses_object_tags(text)))
+                || self.requester.session.iter().any(|session| {
+                    session
+                        .policies
+                        .iter()
+                        .any(|text| may_use_object_tags(text))
+                })
                 || identity_policies_use_tags(config))
     }
 
@@ -360,7 +362,7 @@ impl AccessRequest {
     ) -> Cow<'a, Attributes> {
         let is_denied = |operation| {
             let has_version_id = self.details.main_action == "s3:GetObjectVersion";
-            let request = self.with_object(Some(attributes.clone()));
+            let request = self.with_object_attributes(Some(attributes.clone()));
             !actions::for_operation(operation, has_version_id)
                 .unwrap_or_default()
                 .iter()
@@ -384,7 +386,10 @@ impl AccessRequest {
     }
 
     /// Resolves the requester and the bucket, and checks the expected bucket owner.
-    fn resolve(&self, config: &Config) -> Result<(Arc<Identity>, Bucket), AccessError> {
+    fn resolve_identity_and_bucket(
+        &self,
+        config: &Config,
+    ) -> Result<(Arc<Identity>, Bucket), AccessError> {
         let identity = self.requester.identity(config)?;
         let bucket = config
             .buckets
@@ -408,7 +413,7 @@ impl AccessRequest {
             is_allowed: false,
             reason: reason.to_owned(),
         };
-        let access_query_for = |action| AccessQuery {
+        let access_query_for = |action| ActionOnResource {
             action,
             resource: &self.details.resource,
         };
@@ -431,7 +436,7 @@ impl AccessRequest {
                 .record_decision(identity, access_query_for(""), decision);
         }
         let policies =
-            settings.and_then(|settings| BucketPolicies::for_bucket(&self.bucket, settings));
+            settings.and_then(|settings| ParsedBucketPolicy::for_bucket(&self.bucket, settings));
         if policies
             .as_ref()
             .is_some_and(|policies| policies.policy.is_none() && !is_root)
@@ -456,8 +461,8 @@ impl AccessRequest {
                 restrict_public_buckets: policies
                     .as_ref()
                     .is_some_and(|policies| policies.restrict_public_buckets),
-                is_owner,
-                acl_grant: grant.as_deref(),
+                is_bucket_owner: is_owner,
+                acl_allow_reason: grant.as_deref(),
                 ..identity_policies(identity)
             };
             self.requester.decide(
@@ -506,7 +511,7 @@ impl AccessRequest {
         }
         let mut context = self.requester.condition_context(config, identity);
         // The operation's condition keys override those from the headers.
-        context.retain(|key| !has_prefix(key, self.details.ignored_prefixes));
+        context.retain(|key| !has_any_prefix(key, self.details.ignored_condition_key_prefixes));
         overwrite_condition_keys(&mut context, &self.details.extra_condition_keys);
         context.retain(|key| condition_keys::applies_to(key, self.details.main_action));
         for (name, value) in self
@@ -530,7 +535,7 @@ impl AccessDetails {
             key: self.key.clone(),
             resource: self.resource.clone(),
             extra_condition_keys: self.extra_condition_keys.clone(),
-            ignored_prefixes: self.ignored_prefixes,
+            ignored_condition_key_prefixes: self.ignored_condition_key_prefixes,
             object: self.object.clone(),
             initiator: self.initiator.clone(),
             prerequisite: self.prerequisite.clone(),
@@ -539,7 +544,7 @@ impl AccessDetails {
     }
 }
 
-fn has_prefix(key: &str, prefixes: &[&str]) -> bool {
+fn has_any_prefix(key: &str, prefixes: &[&str]) -> bool {
     prefixes.iter().any(|prefix| key.starts_with(prefix))
 }
 
@@ -548,8 +553,8 @@ fn identity_policies_use_tags(config: &Config) -> bool {
     /// Number of IAM documents that may refer to object tags.
     #[derive(Default)]
     struct TagPolicyCount(usize);
-    let count_if_uses_tags =
-        |text: Option<&String>| usize::from(text.is_some_and(|text| uses_object_tags(text)));
+    let one_if_uses_tags =
+        |text: Option<&String>| usize::from(text.is_some_and(|text| may_use_object_tags(text)));
     let update_count = |previous: &Arc<TagPolicyCount>, previous_config: &Config| {
         let changes = previous_config
             .identities
@@ -558,7 +563,7 @@ fn identity_policies_use_tags(config: &Config) -> bool {
         Arc::new(TagPolicyCount(changes.fold(
             previous.0,
             |sum, (_, old_document, new_document)| {
-                sum + count_if_uses_tags(new_document) - count_if_uses_tags(old_document)
+                sum + one_if_uses_tags(new_document) - one_if_uses_tags(old_document)
             },
         )))
     };
@@ -585,7 +590,7 @@ impl Authorize for AccessRequest {
     }
 
     fn check(&self, config: &Config) -> Result<Bucket, AccessError> {
-        let (identity, bucket) = self.resolve(config)?;
+        let (identity, bucket) = self.resolve_identity_and_bucket(config)?;
         if let Some(prerequisite) = &self.details.prerequisite {
             prerequisite.check(config)?;
         }
@@ -618,7 +623,7 @@ impl Authorize for AccessRequest {
             &self.requester.access_key
         };
         EventOrigin {
-            user: user.to_owned(),
+            access_key: user.to_owned(),
             address: address
                 .map(|address| address.to_canonical().to_string())
                 .unwrap_or_default(),
@@ -654,6 +659,8 @@ impl Authorize for LookupAuthorizer<'_> {
     }
 
     fn check(&self, config: &Config) -> Result<Bucket, AccessError> {
-        self.0.resolve(config).map(|(_, bucket)| bucket)
+        self.0
+            .resolve_identity_and_bucket(config)
+            .map(|(_, bucket)| bucket)
     }
 }

@@ -45,7 +45,7 @@ impl PublicAccessBlock {
 }
 
 /// A bucket's parsed policy.
-pub(super) struct BucketPolicies {
+pub(super) struct ParsedBucketPolicy {
     /// `None` if the policy cannot be parsed. Everyone except root is then denied access.
     pub(super) policy: Option<NamedPolicy>,
     /// Whether the policy's conditions may depend on object tags.
@@ -53,16 +53,16 @@ pub(super) struct BucketPolicies {
     pub(super) restrict_public_buckets: bool,
 }
 
-impl BucketPolicies {
+impl ParsedBucketPolicy {
     /// Returns `None` if the bucket has no policy.
     pub(super) fn for_bucket(bucket: &BucketName, settings: &BucketSettings) -> Option<Arc<Self>> {
-        static FIRST_POLICY_SEEN: Mutex<BTreeMap<BucketName, Arc<BucketPolicies>>> =
+        static PLANTED_BUG_STALE_POLICIES: Mutex<BTreeMap<BucketName, Arc<ParsedBucketPolicy>>> =
             Mutex::new(BTreeMap::new());
         let text = settings.documents.get(POLICY_DOCUMENT)?;
         let parsed_policy = settings.memo.get_or_init(|| Self::parse(text, settings));
         if is_planted(Bug::StalePolicy) {
             return Some(
-                FIRST_POLICY_SEEN
+                PLANTED_BUG_STALE_POLICIES
                     .lock()
                     .entry(bucket.clone())
                     .or_insert(parsed_policy)
@@ -80,7 +80,7 @@ impl BucketPolicies {
                 name: "the bucket's policy".to_owned(),
                 policy,
             }),
-            uses_object_tags: uses_object_tags(text),
+            uses_object_tags: may_use_object_tags(text),
             restrict_public_buckets: PublicAccessBlock::from_settings(settings)
                 .restrict_public_buckets,
         }
@@ -89,7 +89,7 @@ impl BucketPolicies {
 
 /// Returns whether a policy may have conditions on an object's existing tags. Also true if the text
 /// has Unicode escapes, which could hide the condition key's name.
-pub(super) fn uses_object_tags(text: &str) -> bool {
+pub(super) fn may_use_object_tags(text: &str) -> bool {
     text.contains("\\u") || text.to_ascii_lowercase().contains("s3:existingobjecttag")
 }
 

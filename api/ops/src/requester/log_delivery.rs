@@ -1,7 +1,7 @@
 //! Decides whether a bucket's policy and ACL allow access logs to be written into it.
 
 use super::base_context;
-use super::bucket_policies::BucketPolicies;
+use super::bucket_policies::ParsedBucketPolicy;
 use crate::actions::PUT_OBJECT;
 use crate::condition_keys;
 use crate::stored_acls;
@@ -32,7 +32,7 @@ impl LogDeliveryDecision {
         key: &ObjectKey,
     ) -> Self {
         let settings = config.bucket_settings(target_bucket.id);
-        let parsed_policy = BucketPolicies::for_bucket(&target_bucket.name, &settings);
+        let parsed_policy = ParsedBucketPolicy::for_bucket(&target_bucket.name, &settings);
         if parsed_policy
             .as_ref()
             .is_some_and(|policies| policies.policy.is_none())

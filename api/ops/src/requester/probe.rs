@@ -5,8 +5,8 @@
 //! A probe has no request headers and no object tags, so the condition keys that come from headers
 //! or tags are absent.
 
-use super::bucket_policies::BucketPolicies;
-use super::{AccessQuery, Requester, identity_policies};
+use super::bucket_policies::ParsedBucketPolicy;
+use super::{ActionOnResource, Requester, identity_policies};
 use crate::actions::{GET_OBJECT, LIST_BUCKET, LIST_VERSIONS, PUT_OBJECT};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -62,7 +62,7 @@ pub struct Probe<'a> {
     identity: Arc<Identity>,
     /// The resource prefixes that the requester's identity and session policies name, without
     /// `ARN_PREFIX`.
-    own_resources: Vec<String>,
+    identity_policy_resources: Vec<String>,
 }
 
 impl<'a> Probe<'a> {
@@ -82,14 +82,14 @@ impl<'a> Probe<'a> {
                 .unaudited()
                 .with_condition_keys(to_owned_pairs(&condition_keys)),
             identity,
-            own_resources: Vec::new(),
+            identity_policy_resources: Vec::new(),
         };
         let policies = probe
             .identity
             .policies
             .iter()
             .chain(&probe.identity.session_policies);
-        probe.own_resources = policies
+        probe.identity_policy_resources = policies
             .flat_map(|policy| probe.policy_resources(policy))
             .collect();
         probe
@@ -115,7 +115,7 @@ impl<'a> Probe<'a> {
     pub fn actions_allowed_somewhere(&self) -> Vec<&'static str> {
         let is_allowed = |action: &str, is_object_action: bool| {
             let resource_patterns = self
-                .own_resources
+                .identity_policy_resources
                 .iter()
                 .flat_map(|name| [name.clone(), format!("{name}*"), format!("{name}*/*")]);
             let resources = resource_patterns.chain(["*", "*/*"].map(str::to_owned));
@@ -162,7 +162,7 @@ impl<'a> Probe<'a> {
             let key = key.map_or_else(|| format!("{prefix}*"), str::to_owned);
             request
                 .for_actions(&[action], Some(&key))
-                .with_object(Some(Attributes::default()))
+                .with_object_attributes(Some(Attributes::default()))
         } else {
             let listing_condition_keys = [
                 ("s3:prefix", prefix),
@@ -185,22 +185,25 @@ impl<'a> Probe<'a> {
     pub fn granted_prefixes(&self, bucket: &Bucket, parent: &str) -> Vec<String> {
         let settings = self.config.settings.get(&bucket.id);
         let policies =
-            settings.and_then(|settings| BucketPolicies::for_bucket(&bucket.name, settings));
+            settings.and_then(|settings| ParsedBucketPolicy::for_bucket(&bucket.name, settings));
         let bucket_policy = policies
             .as_ref()
             .and_then(|policies| policies.policy.as_ref());
         let bucket_resources = bucket_policy
             .map(|policy| self.policy_resources(policy))
             .unwrap_or_default();
-        let candidates: BTreeSet<&str> = (self.own_resources.iter().chain(&bucket_resources))
-            .filter_map(|resource| {
-                let key = resource
-                    .strip_prefix(bucket.name.as_str())?
-                    .strip_prefix('/')?;
-                key.get(..=key.rfind('/')?)
-            })
-            .filter(|prefix| prefix.len() > parent.len() && prefix.starts_with(parent))
-            .collect();
+        let candidates: BTreeSet<&str> = (self
+            .identity_policy_resources
+            .iter()
+            .chain(&bucket_resources))
+        .filter_map(|resource| {
+            let key = resource
+                .strip_prefix(bucket.name.as_str())?
+                .strip_prefix('/')?;
+            key.get(..=key.rfind('/')?)
+        })
+        .filter(|prefix| prefix.len() > parent.len() && prefix.starts_with(parent))
+        .collect();
         let mut prefixes: Vec<String> = Vec::new();
         if candidates.is_empty() {
             return prefixes;
@@ -214,7 +217,8 @@ impl<'a> Probe<'a> {
                     .browsing_permissions(bucket, prefix)
                     .into_iter()
                     .zip(parent_permissions);
-                permissions.any(|(is_allowed, is_inherited)| is_allowed && !is_inherited)
+                permissions
+                    .any(|(is_allowed, is_allowed_in_parent)| is_allowed && !is_allowed_in_parent)
             };
             if !prefixes
                 .last()
@@ -229,14 +233,14 @@ impl<'a> Probe<'a> {
 
     /// Whether the requester may list, read or write anywhere in the bucket. Access that anonymous
     /// requesters also have does not count, so that the names of public buckets are not revealed.
-    pub fn may_use(&self, bucket: &Bucket) -> bool {
-        let probe_access = |probe: &Self| {
+    pub fn has_non_public_access(&self, bucket: &Bucket) -> bool {
+        let permissions_and_prefixes = |probe: &Self| {
             (
                 probe.browsing_permissions(bucket, ""),
                 probe.granted_prefixes(bucket, ""),
             )
         };
-        let own_access = probe_access(self);
+        let own_access = permissions_and_prefixes(self);
         if !own_access.0.contains(&true) && own_access.1.is_empty() {
             return false;
         }
@@ -244,7 +248,7 @@ impl<'a> Probe<'a> {
             Requester::anonymous().with_request_context(self.requester.request_context());
         self.may_list_without_bucket_grants(bucket)
             || own_access
-                != probe_access(&Self::new(
+                != permissions_and_prefixes(&Self::new(
                     self.config,
                     &anonymous_requester,
                     super::ANONYMOUS.clone(),
@@ -254,10 +258,10 @@ impl<'a> Probe<'a> {
     /// Whether the requester may list the bucket even if the bucket's policy and ACL are ignored.
     fn may_list_without_bucket_grants(&self, bucket: &Bucket) -> bool {
         let policies = ApplicablePolicies {
-            is_owner: self.identity.owner.as_ref() == Some(&bucket.owner),
+            is_bucket_owner: self.identity.owner.as_ref() == Some(&bucket.owner),
             ..identity_policies(&self.identity)
         };
-        let query = AccessQuery {
+        let query = ActionOnResource {
             action: LIST_BUCKET,
             resource: &format!("{ARN_PREFIX}{}", bucket.name),
         };

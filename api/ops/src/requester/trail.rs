@@ -42,9 +42,9 @@ struct TrailState {
     /// The latest verdict for each action and resource, in order of first evaluation.
     verdicts: Vec<Verdict>,
     version_id: Option<String>,
-    error: Option<String>,
+    error_code: Option<String>,
     arguments: Option<String>,
-    branches: Vec<Arc<AuditTrail>>,
+    other_object_trails: Vec<Arc<AuditTrail>>,
 }
 
 impl AuditTrail {
@@ -86,13 +86,13 @@ impl AuditTrail {
             ..TrailState::default()
         };
         let branch = Arc::new(Self(Mutex::new(state)));
-        self.0.lock().branches.push(branch.clone());
+        self.0.lock().other_object_trails.push(branch.clone());
         branch
     }
 
     /// Records that the operation on this object failed with an S3 error code.
     pub fn record_error(&self, code: &str) {
-        self.0.lock().error = Some(code.to_owned());
+        self.0.lock().error_code = Some(code.to_owned());
     }
 
     /// Records the arguments of an admin command. They must not include secrets.
@@ -103,20 +103,23 @@ impl AuditTrail {
     /// Returns the first of [`AuditTrail::entries`].
     pub fn first(&self) -> Option<Entry> {
         let state = self.0.lock();
-        state
-            .entry()
-            .or_else(|| state.branches.iter().find_map(|branch| branch.first()))
+        state.entry().or_else(|| {
+            state
+                .other_object_trails
+                .iter()
+                .find_map(|branch| branch.first())
+        })
     }
 
     /// Removes and returns the verdict of the [`AuditTrail::first`] entry, which avoids a copy. The
     /// trail is incomplete afterwards.
     pub fn take_verdict(&self) -> Option<Verdict> {
         let mut state = self.0.lock();
-        match state.entry_position() {
+        match state.reported_verdict_position() {
             Some(position) => Some(state.verdicts.remove(position)),
             None => Some(
                 state
-                    .branches
+                    .other_object_trails
                     .iter()
                     .find_map(|branch| branch.first())?
                     .verdict,
@@ -130,25 +133,30 @@ impl AuditTrail {
         state
             .entry()
             .into_iter()
-            .chain(state.branches.iter().filter_map(|branch| branch.first()))
+            .chain(
+                state
+                    .other_object_trails
+                    .iter()
+                    .filter_map(|branch| branch.first()),
+            )
             .collect()
     }
 }
 
 impl TrailState {
     /// Returns the position of the first denial, or else of the first verdict.
-    fn entry_position(&self) -> Option<usize> {
+    fn reported_verdict_position(&self) -> Option<usize> {
         let is_denial = |verdict: &Verdict| !verdict.decision.is_allowed;
         let denial_position = self.verdicts.iter().position(is_denial);
         (!self.verdicts.is_empty()).then_some(denial_position.unwrap_or(0))
     }
 
     fn entry(&self) -> Option<Entry> {
-        let verdict = self.verdicts[self.entry_position()?].clone();
+        let verdict = self.verdicts[self.reported_verdict_position()?].clone();
         Some(Entry {
             verdict,
             version_id: self.version_id.clone(),
-            error: self.error.clone(),
+            error: self.error_code.clone(),
             arguments: self.arguments.clone(),
         })
     }

@@ -50,7 +50,7 @@ pub enum TracingError {
 
 /// Traces requests. The default tracer is disabled. Clones share their state.
 #[derive(Clone, Default)]
-pub struct Tracer(Option<Arc<Shared>>);
+pub struct Tracer(Option<Arc<TracerState>>);
 
 impl std::fmt::Debug for Tracer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -58,7 +58,7 @@ impl std::fmt::Debug for Tracer {
     }
 }
 
-struct Shared {
+struct TracerState {
     config: TracingConfig,
     queue: Mutex<Vec<Value>>,
     batch_ready: Notify,
@@ -77,7 +77,7 @@ impl Tracer {
         let url = format!("{}/v1/traces", config.endpoint.trim_end_matches('/'));
         let collector = Webhook::new(&url, None)
             .map_err(|_| TracingError::InvalidEndpoint(config.endpoint.clone()))?;
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(TracerState {
             config,
             queue: Mutex::default(),
             batch_ready: Notify::new(),
@@ -128,7 +128,7 @@ impl Tracer {
 
     /// Returns the counts of exported and dropped spans, by counter name.
     pub fn metrics(&self) -> Vec<(String, u64)> {
-        let counters = |shared: &Arc<Shared>| {
+        let counters = |shared: &Arc<TracerState>| {
             [
                 ("trace_spans", &shared.exported_spans),
                 ("trace_spans_dropped", &shared.dropped_spans),
@@ -139,7 +139,7 @@ impl Tracer {
     }
 }
 
-impl Shared {
+impl TracerState {
     async fn export_queued(&self, collector: &Webhook, last_warning_at: &mut Option<Instant>) {
         loop {
             let batch: Vec<Value> = {
@@ -150,8 +150,8 @@ impl Shared {
             if batch.is_empty() {
                 return;
             }
-            let message = encode_export_request(&self.config.gateway_name, &batch).into();
-            let result = timeout(EXPORT_TIMEOUT.scaled(), collector.send(message)).await;
+            let request_body = encode_export_request(&self.config.gateway_name, &batch).into();
+            let result = timeout(EXPORT_TIMEOUT.scaled(), collector.send(request_body)).await;
             let reason = match result {
                 Ok(Ok(())) => {
                     self.exported_spans
@@ -227,7 +227,7 @@ mod tests {
         // This collector closes each connection without a response.
         tokio::spawn(async move { while listener.accept().await.is_ok() {} });
         let collector = Webhook::new(&url, None).unwrap();
-        let shared = Shared {
+        let shared = TracerState {
             config: config(&url, 1.0),
             queue: Mutex::default(),
             batch_ready: Notify::new(),

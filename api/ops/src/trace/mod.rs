@@ -37,7 +37,7 @@ pub struct Trace {
     started_at: Instant,
     /// Start time in nanoseconds since the Unix epoch.
     start_unix_nanos: u64,
-    children: Mutex<Vec<ChildSpan>>,
+    child_spans: Mutex<Vec<ChildSpan>>,
 }
 
 /// An operation that a request waited for.
@@ -72,12 +72,12 @@ impl Trace {
             parent_span_id: parent.map(|parent| parent.span_id),
             started_at: Instant::now(),
             start_unix_nanos: u64::try_from(since_epoch.as_nanos()).unwrap_or(u64::MAX),
-            children: Mutex::default(),
+            child_spans: Mutex::default(),
         })
     }
 
     fn record(&self, child: ChildSpan) {
-        let mut children = self.children.lock();
+        let mut children = self.child_spans.lock();
         if children.len() < SPANS_MAX {
             children.push(child);
         }
@@ -171,7 +171,7 @@ mod tests {
         };
         scope(Some(trace.clone()), work).await;
         sync_scope(Some(&trace), || assert!(current().is_some()));
-        let children = trace.children.lock();
+        let children = trace.child_spans.lock();
         assert_eq!(
             children.iter().map(|child| child.name).collect::<Vec<_>>(),
             ["first", "second"]

@@ -43,9 +43,9 @@ pub(super) fn encode_spans(trace: &Trace, finished_request: &FinishedRequest) ->
     let encode_span = |(span_id, parent_span_id): (u64, Option<u64>),
                        name: &str,
                        kind: u8,
-                       offset: Duration,
+                       start_offset: Duration,
                        duration: Duration| {
-        let start_nanos = u128::from(trace.start_unix_nanos) + offset.as_nanos();
+        let start_nanos = u128::from(trace.start_unix_nanos) + start_offset.as_nanos();
         json!({
             "traceId": trace_id,
             "spanId": format!("{span_id:016x}"),
@@ -84,7 +84,7 @@ pub(super) fn encode_spans(trace: &Trace, finished_request: &FinishedRequest) ->
         };
         root_span["status"] = json!({"code": STATUS_CODE_ERROR, "message": reason});
     }
-    let children = trace.children.lock();
+    let children = trace.child_spans.lock();
     let child_spans = children.iter().map(|child_span| {
         let ChildSpan {
             name,

@@ -1,13 +1,14 @@
 //! Handles `GetMany`. The objects are written back to back into the client's buffer, so many small
 //! objects need only one RDMA WRITE.
 
-use super::bounded_key;
+use super::truncate_oversized_key;
 use crate::context::{RequestState, SessionContext};
 use crate::digest::Digester;
 use crate::encryption::with_customer_key_conditions;
 use crate::follow_up::FollowUp;
 use crate::objects::{
-    access_request_for_operation, build_read_request, object_info, object_key, reported_part_count,
+    access_request_for_operation, build_read_request, object_info, object_key,
+    part_count_if_part_requested,
 };
 use crate::writer::ClientMemoryWriter;
 use tenfour_ops::batch::{self, BatchRead, OpenResult};
@@ -30,21 +31,21 @@ impl SessionContext {
         &self,
         access: &AccessRequest,
         version_selector: VersionSelector<'_>,
-        count: u32,
+        item_count: u32,
         destination: Option<Remote>,
         state: &mut RequestState,
     ) -> Result<Response, Rejection> {
-        let _permit = self.admit_batch(version_selector, count)?;
+        let _permit = self.admit_batch(version_selector, item_count)?;
         let extract_items = |follow_up| match follow_up {
             FollowUp::ReadItems(items) => Some(items),
             _ => None,
         };
-        let items = self.receive_items(state, count, extract_items).await?;
-        let (mut item_state, reads) = self.start_reads(access, state, &items)?;
-        let backend = &*self.shared.backend;
+        let items = self.receive_items(state, item_count, extract_items).await?;
+        let (mut item_state, reads) = self.prepare_reads(access, state, &items)?;
+        let backend = &*self.server.backend;
         let mut objects = batch::open_many(backend, &reads, state.customer_key.as_ref()).await;
         let capacity_bytes = destination.map_or(0, |destination| u64::from(destination.bytes));
-        let overflow_sizes = reject_overflowing_objects(&mut objects, capacity_bytes);
+        let sizes_of_rejected_objects = reject_overflowing_objects(&mut objects, capacity_bytes);
 
         let (mut objects, mut position, mut offset) = (objects.into_iter(), 0, 0);
         while position < reads.len() {
@@ -58,9 +59,13 @@ impl SessionContext {
             let mut results = Vec::with_capacity(window.len());
             for object in window {
                 let read = reads[position].as_ref();
-                let requester = read.ok().map(|read| read.access.requester());
+                let requester = read.ok().map(|read| read.access_request.requester());
                 let context = requester.and_then(Requester::request_context);
-                item_state.switch_to_item(position, bounded_key(&items[position].key), context);
+                item_state.switch_to_item(
+                    position,
+                    truncate_oversized_key(&items[position].key),
+                    context,
+                );
                 let (offset_or_size, result) = match (object, read) {
                     (Ok(object), Ok(read)) => {
                         let object_offset = offset;
@@ -74,7 +79,7 @@ impl SessionContext {
                         })?;
                         (object_offset, result)
                     }
-                    (Err(error), _) => (overflow_sizes[position], Err(error)),
+                    (Err(error), _) => (sizes_of_rejected_objects[position], Err(error)),
                     (_, Err(error)) => (0, Err(error.clone())),
                 };
                 self.finish_item(&item_state, &result);
@@ -92,7 +97,7 @@ impl SessionContext {
 
     /// Returns one `RequestState`, which is reused to audit and count each item in turn, and the
     /// read request of each item.
-    fn start_reads(
+    fn prepare_reads(
         &self,
         batch_access: &AccessRequest,
         batch_state: &RequestState,
@@ -119,7 +124,7 @@ impl SessionContext {
             Ok(BatchRead {
                 key: object_key(&item.key)?,
                 range: build_read_request(read, version, None)?.range,
-                access: access.with_separate_audit_entry(None).for_key(&item.key),
+                access_request: access.with_separate_audit_entry(None).for_key(&item.key),
             })
         };
         Ok((item_state, items.iter().map(to_read).collect()))
@@ -155,9 +160,12 @@ impl SessionContext {
         }
         let (range, part_count) = (object.range, object.part_count);
         let metadata = ObjectMetadata::from_open_object(object)
-            .filter_for_requester(&read.access, &self.shared.backend.config());
+            .filter_for_requester(&read.access_request, &self.server.backend.config());
         Ok(Ok(Response::Read {
-            object: object_info(&metadata, reported_part_count(read.range, part_count)),
+            object: object_info(
+                &metadata,
+                part_count_if_part_requested(read.range, part_count),
+            ),
             range,
             digest: writer.digester.finish(),
         }))

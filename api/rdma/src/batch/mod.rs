@@ -67,7 +67,7 @@ impl SessionContext {
     }
 
     fn client_deadline(&self) -> Instant {
-        Instant::now() + self.shared.idle_timeout.scaled()
+        Instant::now() + self.server.idle_timeout.scaled()
     }
 
     /// Starts the audit record and metrics of the item at `position` in the batch. `request` is the
@@ -100,7 +100,7 @@ impl SessionContext {
 
 /// Truncates an oversized key to just above the length limit, so that it stays invalid but does not
 /// bloat the logs.
-fn bounded_key(key: &str) -> &str {
+fn truncate_oversized_key(key: &str) -> &str {
     &key[..key.ceil_char_boundary(KEY_BYTES_MAX + 1)]
 }
 

@@ -1,6 +1,6 @@
 //! Handles `GetMany` with the selector `?open`, which opens a handle for each item.
 
-use super::bounded_key;
+use super::truncate_oversized_key;
 use crate::context::{RequestState, SessionContext};
 use crate::encryption::with_customer_key_conditions;
 use crate::follow_up::FollowUp;
@@ -32,11 +32,11 @@ impl SessionContext {
         }
         let (mut item_states, mut reads) = (Vec::new(), Vec::new());
         for (position, item) in items.into_iter().enumerate() {
-            let (item_state, read) = self.start_open((access, state), position, item);
+            let (item_state, read) = self.prepare_open((access, state), position, item);
             item_states.push(item_state);
             reads.push(read);
         }
-        let backend = &*self.shared.backend;
+        let backend = &*self.server.backend;
         let objects = batch::open_many(backend, &reads, state.customer_key.as_ref()).await;
         let mut results = Vec::with_capacity(reads.len());
         for ((object, read), item_state) in objects.into_iter().zip(reads).zip(item_states) {
@@ -44,11 +44,11 @@ impl SessionContext {
                 // The object is still in the import source, and must be copied before it can be
                 // opened, which could delay the batch for minutes. On `SlowDown`, the client
                 // retries the item as a standalone open.
-                if object.is_passed_through() {
+                if object.is_from_import_source() {
                     return Err(slow_down());
                 }
                 let read = read?;
-                self.add_handle(&read.access, read.key, object, state.started_at)
+                self.add_handle(&read.access_request, read.key, object, state.started_at)
             });
             self.finish_item(&item_state, &result);
             results.push(ItemResult {
@@ -60,7 +60,7 @@ impl SessionContext {
         Ok(Response::BatchDone)
     }
 
-    fn start_open(
+    fn prepare_open(
         &self,
         (batch_access, batch_state): (&AccessRequest, &RequestState),
         position: usize,
@@ -68,7 +68,7 @@ impl SessionContext {
     ) -> (RequestState, Result<BatchRead, Rejection>) {
         let request = Request {
             bucket: VersionSelector::Open(None).append_to(batch_access.bucket().as_str()),
-            key: bounded_key(&item.key).to_owned(),
+            key: truncate_oversized_key(&item.key).to_owned(),
             expected_owner: None,
             operation: Operation::Head(Read::default()),
         };
@@ -78,7 +78,10 @@ impl SessionContext {
             let access =
                 access_request_for_operation(&access, "GetObject", Some(key), version, &headers);
             Ok(BatchRead {
-                access: with_customer_key_conditions(access, batch_state.customer_key.as_ref()),
+                access_request: with_customer_key_conditions(
+                    access,
+                    batch_state.customer_key.as_ref(),
+                ),
                 key: object_key(key)?,
                 range: ReadRange::All,
             })

@@ -1,7 +1,7 @@
 //! Handles `PutMany`. The bodies arrive in one RDMA WRITE, and the items then run as concurrent
 //! PUTs. Because they arrive together, the data path packs them into shared stripes.
 
-use super::{bounded_key, next_follow_up};
+use super::{next_follow_up, truncate_oversized_key};
 use crate::body::GRANT_TTL;
 use crate::context::{RequestState, SessionContext};
 use crate::follow_up::FollowUp;
@@ -114,7 +114,7 @@ impl SessionContext {
     ) -> (RequestState, Result<Response, Rejection>) {
         let request = Request {
             bucket: batch_access.bucket().to_string(),
-            key: bounded_key(&item.key).to_owned(),
+            key: truncate_oversized_key(&item.key).to_owned(),
             expected_owner: None,
             operation: Operation::Put {
                 headers: item.headers.clone(),
@@ -126,9 +126,9 @@ impl SessionContext {
         (state.item_body, state.customer_key) = (body, batch_state.customer_key.clone());
         let result = match access {
             Ok(access) => {
-                let key = (request.key.as_str(), VersionSelector::None);
+                let key_and_version = (request.key.as_str(), VersionSelector::None);
                 let options = (item.headers, item.precondition);
-                self.put(&access, key, options, item.content, &mut state)
+                self.put(&access, key_and_version, options, item.content, &mut state)
                     .await
             }
             Err(error) => Err(error),

@@ -2,7 +2,7 @@
 //! The nodes write the data straight into the client's memory.
 
 use super::outgoing::DeliverError;
-use crate::direct::{byte_range, for_each_stripe, missing_runs};
+use crate::direct::{byte_range, for_each_stripe, undelivered_chunk_ranges};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -64,8 +64,8 @@ where
         if destinations.iter().any(Option::is_some) && digests.iter().all(Option::is_none) {
             have_nodes_failed.store(true, Ordering::Relaxed);
         }
-        for run in missing_runs(&digests) {
-            let range = byte_range(&stripe.chunks()[run]);
+        for undelivered_indexes in undelivered_chunk_ranges(&digests) {
+            let range = byte_range(&stripe.chunks()[undelivered_indexes]);
             let (offset, bytes) = (range.start, range.end - range.start);
             write_range(stripe.read(range), offset, bytes).await?;
         }

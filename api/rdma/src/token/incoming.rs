@@ -4,7 +4,7 @@
 //! Invariant: `finish` succeeds only if exactly the announced number of bytes arrived, and every
 //! digest and checksum from the client is correct.
 
-use super::super::body::{ReceivedChunk, copy_chunk};
+use super::super::body::{ReceivedChunk, copy_from_chunk};
 use super::super::memory::MemoryPermit;
 use super::TransferError;
 use super::sessions::ConnectionGuard;
@@ -14,7 +14,7 @@ use tenfour_ops::rejection::Rejection;
 use tenfour_ops::transfer::{BodySummary, ComputedDigests, Source, SourceError, WriteError};
 use tenfour_ops::transient::{TransientChecksum, TransientVerifier};
 use tenfour_rdma::{Buffer, ForeignCompletion, RemoteAddress};
-use tenfour_types::native::{CHUNK_BYTES, CHUNKS_OPEN_MAX};
+use tenfour_types::native::{CHUNK_BYTES, GRANTED_CHUNKS_MAX};
 use tenfour_types::{Checksum, ChecksumKind};
 
 /// The checksums to verify and to compute for a body.
@@ -31,7 +31,7 @@ pub struct ExpectedChecksums {
 }
 
 /// The body of an HTTP request with an RDMA token. The data arrives over RDMA.
-pub struct TokenSource {
+pub struct TokenBodySource {
     size: u64,
     bytes_read: u64,
     transfer: Transfer,
@@ -50,7 +50,7 @@ enum Transfer {
 pub(super) struct PullTransfer {
     connection: ConnectionGuard,
     remote: RemoteAddress,
-    remaining_bytes: u64,
+    unrequested_bytes: u64,
     requested_bytes: u64,
     pending_reads: VecDeque<(ForeignCompletion<Buffer>, usize, MemoryPermit)>,
     current_chunk: Option<ReceivedChunk>,
@@ -61,7 +61,7 @@ impl PullTransfer {
         Self {
             connection,
             remote,
-            remaining_bytes: body_len,
+            unrequested_bytes: body_len,
             requested_bytes: 0,
             pending_reads: VecDeque::new(),
             current_chunk: None,
@@ -70,8 +70,8 @@ impl PullTransfer {
 
     /// Posts as many READs as memory allows. Waits for memory only if no READ is in flight.
     async fn post_reads(&mut self) -> Result<(), TransferError> {
-        while self.pending_reads.len() < CHUNKS_OPEN_MAX && self.remaining_bytes > 0 {
-            let chunk_len = usize::try_from(self.remaining_bytes)
+        while self.pending_reads.len() < GRANTED_CHUNKS_MAX && self.unrequested_bytes > 0 {
+            let chunk_len = usize::try_from(self.unrequested_bytes)
                 .unwrap_or(usize::MAX)
                 .min(CHUNK_BYTES);
             let allocator = self.connection.allocator();
@@ -81,7 +81,7 @@ impl PullTransfer {
                 None => {
                     let lease_result = allocator.lease(chunk_len).await;
                     lease_result.map_err(|_| {
-                        TransferError::Exhausted("no registered memory is available")
+                        TransferError::ResourcesExhausted("no registered memory is available")
                     })?
                 }
             };
@@ -101,7 +101,7 @@ impl PullTransfer {
             self.pending_reads
                 .push_back((pending_read, chunk_len, permit));
             self.requested_bytes += chunk_len as u64;
-            self.remaining_bytes -= chunk_len as u64;
+            self.unrequested_bytes -= chunk_len as u64;
         }
         Ok(())
     }
@@ -120,12 +120,12 @@ impl PullTransfer {
         Ok(Some(ReceivedChunk {
             buffer,
             permit,
-            remaining: 0..chunk_len,
+            unread_range: 0..chunk_len,
         }))
     }
 }
 
-impl TokenSource {
+impl TokenBodySource {
     pub(super) fn from_pull(pull: PullTransfer, size: u64, expected: ExpectedChecksums) -> Self {
         Self::new(Transfer::Pull(pull), size, expected)
     }
@@ -142,7 +142,7 @@ impl TokenSource {
             Transfer::Staged(Some(ReceivedChunk {
                 buffer,
                 permit,
-                remaining: unread_range,
+                unread_range,
             })),
             size,
             expected,
@@ -188,7 +188,7 @@ impl TokenSource {
 
     /// Converts a write error to a rejection. If an RDMA transfer failure caused the error, reports
     /// that failure instead.
-    pub fn map_error(&mut self, error: WriteError) -> Rejection {
+    pub fn to_rejection(&mut self, error: WriteError) -> Rejection {
         match self.failure.take() {
             Some(failure) => failure.into(),
             None => error.into(),
@@ -197,7 +197,7 @@ impl TokenSource {
 }
 
 #[async_trait::async_trait]
-impl Source for TokenSource {
+impl Source for TokenBodySource {
     fn size(&self) -> u64 {
         self.size
     }
@@ -221,7 +221,7 @@ impl Source for TokenSource {
                 &mut pull.current_chunk
             }
         };
-        let copied_bytes = copy_chunk(current_chunk, output);
+        let copied_bytes = copy_from_chunk(current_chunk, output);
         let data = output.get(..copied_bytes).unwrap_or_default();
         if data.is_empty() {
             return Err(SourceError::Truncated);

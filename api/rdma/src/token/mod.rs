@@ -30,7 +30,7 @@ mod outgoing;
 mod sessions;
 mod transfers;
 
-pub use incoming::{ExpectedChecksums, TokenSource};
+pub use incoming::{ExpectedChecksums, TokenBodySource};
 pub use memory::TokenMemory;
 pub use negotiated::NegotiatedTransfer;
 pub use outgoing::DeliverError;
@@ -41,7 +41,7 @@ use direct::{PortWindows, read_to_dc_target};
 use incoming::PullTransfer;
 use memory::Route;
 use parking_lot::Mutex;
-use sessions::{Connection, ConnectionGuard, Sessions};
+use sessions::{Connection, ConnectionGuard, TokenSessions};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -56,7 +56,7 @@ use tenfour_rdma::{
 use tenfour_types::Scaled;
 use tenfour_types::direct::DcMemory;
 use tenfour_types::native::Retry;
-use tenfour_types::rdma_token::control::{Connect, Connected};
+use tenfour_types::rdma_token::control::{Connect, ConnectResponse};
 use tenfour_types::rdma_token::headers::REPLY;
 use tenfour_types::rdma_token::{Psn, QueuePairToken, SessionId};
 use thiserror::Error;
@@ -126,7 +126,7 @@ pub enum TransferError {
     Failed(String),
     /// The gateway is out of registered memory or connections.
     #[error("{0}")]
-    Exhausted(&'static str),
+    ResourcesExhausted(&'static str),
     /// The body exceeds the size limit of this kind of transfer.
     #[error(
         "A negotiated RDMA transfer is limited to {max_bytes} bytes. Send the object in parts, or \
@@ -156,7 +156,7 @@ impl From<TransferError> for Rejection {
             TransferError::Failed(_) => Rejection::new("RDMATransferFailed", message)
                 .with_status(500)
                 .with_retry(Retry::Later),
-            TransferError::Exhausted(_) => slow_down(),
+            TransferError::ResourcesExhausted(_) => slow_down(),
             TransferError::TooLarge { .. } => {
                 Rejection::new("EntityTooLarge", message).with_status(413)
             }
@@ -175,7 +175,7 @@ impl From<ForeignError> for TransferError {
             ForeignError::NotSupported(reason) => Self::NotSupported(reason),
             ForeignError::Device(_) => {
                 tracing::warn!(%error, "failed to connect to a client's queue pair");
-                Self::Exhausted("the RDMA device cannot create more queue pairs")
+                Self::ResourcesExhausted("the RDMA device cannot create more queue pairs")
             }
             ForeignError::State | ForeignError::OtherDomain => Self::Failed(error.to_string()),
         }
@@ -186,7 +186,7 @@ impl From<ForeignError> for TransferError {
 pub struct TokenService {
     config: TokenConfig,
     device_state: tokio::sync::Mutex<DeviceState>,
-    sessions: Arc<Sessions>,
+    sessions: Arc<TokenSessions>,
     /// The device's memory pool. Set once the device has been opened.
     pool: Mutex<Option<Pool>>,
     port_windows: PortWindows,
@@ -208,7 +208,7 @@ struct OpenDevice {
 impl TokenService {
     /// Creates the service without opening the device.
     pub fn new(config: TokenConfig) -> Self {
-        let sessions = Sessions::new(config.max_sessions, config.idle_timeout.scaled());
+        let sessions = TokenSessions::new(config.max_sessions, config.idle_timeout.scaled());
         Self {
             config,
             device_state: tokio::sync::Mutex::new(DeviceState::Closed),
@@ -249,7 +249,7 @@ impl TokenService {
     }
 
     /// Returns the device, opening it if necessary.
-    async fn open_device(&self) -> Result<Arc<OpenDevice>, TransferError> {
+    async fn get_or_open_device(&self) -> Result<Arc<OpenDevice>, TransferError> {
         if let Some(reason) = self.unavailable_reason() {
             return Err(TransferError::NotSupported(reason));
         }
@@ -310,8 +310,8 @@ impl TokenService {
         &self,
         owner: &str,
         request: &Connect,
-    ) -> Result<Connected, TransferError> {
-        let open_device = self.open_device().await?;
+    ) -> Result<ConnectResponse, TransferError> {
+        let open_device = self.get_or_open_device().await?;
         let (user_connection, permit) = (
             open_device.register_connection(owner)?,
             self.sessions.acquire_permit()?,
@@ -337,7 +337,7 @@ impl TokenService {
             user_connection,
             permit,
         ));
-        Ok(Connected {
+        Ok(ConnectResponse {
             session,
             queue_pair: queue_pair_token(&local_address),
             psn: Psn::new(local_address.psn),
@@ -374,7 +374,7 @@ impl TokenService {
             let message = "RDMA transfers require a signed request: send the body over HTTP.";
             return Err(TransferError::NotSupported(message.to_owned()));
         }
-        let open_device = self.open_device().await?;
+        let open_device = self.get_or_open_device().await?;
         let (user_connection, permit) = (
             open_device.register_connection(owner)?,
             self.sessions.acquire_permit()?,
@@ -405,18 +405,18 @@ impl TokenService {
 
     /// Returns a source that reads a body from the client's memory. No RDMA READ is posted until
     /// the source is first read.
-    pub async fn open_pull_source(
+    pub async fn open_body_from_client_memory(
         &self,
         owner: &str,
         memory: &TokenMemory,
         expected_checksums: ExpectedChecksums,
-    ) -> Result<TokenSource, TransferError> {
+    ) -> Result<TokenBodySource, TransferError> {
         let pull = PullTransfer::new(
             self.get_or_open_connection(owner, memory).await?,
             memory.remote,
             memory.bytes,
         );
-        Ok(TokenSource::from_pull(
+        Ok(TokenBodySource::from_pull(
             pull,
             memory.bytes,
             expected_checksums,
@@ -458,8 +458,15 @@ impl TokenService {
             let (queue_pair, allocator) = (connection.queue_pair(), connection.allocator());
             let write_range = |mut data: Box<dyn BodyStream>, offset, bytes| async move {
                 let destination = memory.remote.offset_by(offset).unwrap_or(memory.remote);
-                let route = (queue_pair, destination);
-                outgoing::write_to_client(&mut *data, bytes, route, allocator, None).await
+                let queue_pair_and_destination = (queue_pair, destination);
+                outgoing::write_to_client(
+                    &mut *data,
+                    bytes,
+                    queue_pair_and_destination,
+                    allocator,
+                    None,
+                )
+                .await
             };
             let window = self.port_windows.get(&dc_memory, window_bytes);
             return Box::pin(read_to_dc_target(body, dc_memory, &window, write_range)).await;
@@ -479,7 +486,7 @@ impl OpenDevice {
     fn register_connection(&self, owner: &str) -> Result<UserConnection, TransferError> {
         self.users
             .register_connection(owner)
-            .ok_or(TransferError::Exhausted(
+            .ok_or(TransferError::ResourcesExhausted(
                 "too many connections for this user",
             ))
     }

@@ -4,7 +4,7 @@ use super::super::memory::{ClientAllocator, MemoryPermit};
 use super::super::users::UserConnection;
 use std::time::{Duration, Instant};
 use tenfour_rdma::{Buffer, ExposedMemory, ForeignPair, RemoteAddress};
-use tenfour_types::rdma_token::control::Prepare;
+use tenfour_types::rdma_token::control::PrepareRequest;
 use tokio::sync::OwnedSemaphorePermit;
 
 /// A transfer that was prepared but has not run yet.
@@ -16,10 +16,10 @@ pub(super) struct PendingTransfer {
 
 /// The resources of a negotiated transfer.
 pub struct NegotiatedTransfer {
-    pub(super) params: Prepare,
+    pub(super) params: PrepareRequest,
     /// The buffer that receives a PUT's data. The client can write to it through `queue_pair`. This
     /// field must be declared before `queue_pair`, so that it is dropped first.
-    pub(super) staging: Option<(ExposedMemory<Buffer>, MemoryPermit)>,
+    pub(super) staging_buffer: Option<(ExposedMemory<Buffer>, MemoryPermit)>,
     pub(super) queue_pair: ForeignPair,
     pub(super) allocator: ClientAllocator,
     pub(super) client_buffer: RemoteAddress,

@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 use tenfour_ops::rejection::Rejection;
 use tenfour_ops::transfer::{BodyStream, ReadError};
 use tenfour_rdma::{Buffer, ForeignCompletion, ForeignPair, OperationError, RemoteAddress};
-use tenfour_types::native::{CHUNK_BYTES, CHUNKS_OPEN_MAX};
+use tenfour_types::native::{CHUNK_BYTES, GRANTED_CHUNKS_MAX};
 use thiserror::Error;
 
 /// Why an object was not completely delivered to a client's memory.
@@ -47,13 +47,13 @@ pub(super) async fn write_to_client(
     if body_len == 0 {
         return Ok(());
     }
-    let mut writer = ClientMemoryWriter {
+    let mut writer = TokenMemoryWriter {
         queue_pair,
         destination,
         allocator,
         total_bytes: body_len,
         copied_bytes: 0,
-        chunk: None,
+        current_chunk: None,
         pending_writes: VecDeque::new(),
         immediate_data,
     };
@@ -64,14 +64,14 @@ pub(super) async fn write_to_client(
     write_result
 }
 
-struct ClientMemoryWriter<'a> {
+struct TokenMemoryWriter<'a> {
     queue_pair: &'a ForeignPair,
     destination: RemoteAddress,
     allocator: &'a ClientAllocator,
     total_bytes: u64,
     /// Bytes copied so far, including those in the current chunk.
     copied_bytes: u64,
-    chunk: Option<Chunk>,
+    current_chunk: Option<Chunk>,
     /// Posted WRITEs, oldest first.
     pending_writes: VecDeque<(ForeignCompletion<()>, MemoryPermit)>,
     immediate_data: Option<u32>,
@@ -81,10 +81,10 @@ struct Chunk {
     buffer: Buffer,
     permit: MemoryPermit,
     filled_bytes: usize,
-    offset: u64,
+    destination_offset: u64,
 }
 
-impl ClientMemoryWriter<'_> {
+impl TokenMemoryWriter<'_> {
     async fn write(&mut self, body: &mut dyn BodyStream) -> Result<(), DeliverError> {
         while let Some(data) = body.next().await {
             self.push(&data?).await?;
@@ -99,13 +99,13 @@ impl ClientMemoryWriter<'_> {
 
     async fn push(&mut self, mut data: &[u8]) -> Result<(), DeliverError> {
         while !data.is_empty() {
-            let mut chunk = match self.chunk.take() {
+            let mut chunk = match self.current_chunk.take() {
                 Some(chunk) => chunk,
                 None if self.copied_bytes == self.total_bytes => {
                     let message = "the object has more bytes than expected".to_owned();
                     return Err(ReadError::Unavailable(message).into());
                 }
-                None => self.next_chunk().await?,
+                None => self.allocate_chunk().await?,
             };
             let free_space = chunk
                 .buffer
@@ -119,7 +119,7 @@ impl ClientMemoryWriter<'_> {
             self.copied_bytes += fitting_data.len() as u64;
             data = rest;
             if chunk.filled_bytes < chunk.buffer.len() {
-                self.chunk = Some(chunk);
+                self.current_chunk = Some(chunk);
             } else {
                 self.post(chunk).await?;
             }
@@ -130,31 +130,32 @@ impl ClientMemoryWriter<'_> {
     /// Leases a buffer for the next chunk. If no buffer is free, waits for this transfer's own
     /// WRITEs to complete. Waits for other requests to free memory only when this transfer has no
     /// WRITE in flight.
-    async fn next_chunk(&mut self) -> Result<Chunk, TransferError> {
+    async fn allocate_chunk(&mut self) -> Result<Chunk, TransferError> {
         let chunk_len = usize::try_from(self.total_bytes - self.copied_bytes)
             .unwrap_or(usize::MAX)
             .min(CHUNK_BYTES);
         let offset = self.copied_bytes;
         loop {
-            if self.pending_writes.len() < CHUNKS_OPEN_MAX
+            if self.pending_writes.len() < GRANTED_CHUNKS_MAX
                 && let Some((buffer, permit)) = self.allocator.try_lease(chunk_len)
             {
                 return Ok(Chunk {
                     buffer,
                     permit,
                     filled_bytes: 0,
-                    offset,
+                    destination_offset: offset,
                 });
             }
             if !self.wait_for_oldest_write().await? {
                 let lease_result = self.allocator.lease(chunk_len).await;
-                let (buffer, permit) = lease_result
-                    .map_err(|_| TransferError::Exhausted("no registered memory is available"))?;
+                let (buffer, permit) = lease_result.map_err(|_| {
+                    TransferError::ResourcesExhausted("no registered memory is available")
+                })?;
                 return Ok(Chunk {
                     buffer,
                     permit,
                     filled_bytes: 0,
-                    offset,
+                    destination_offset: offset,
                 });
             }
         }
@@ -163,7 +164,7 @@ impl ClientMemoryWriter<'_> {
     async fn post(&mut self, chunk: Chunk) -> Result<(), TransferError> {
         let destination = self
             .destination
-            .offset_by(chunk.offset)
+            .offset_by(chunk.destination_offset)
             .ok_or_else(|| transfer_failed_error(OperationError::LocalProtection))?;
         let immediate_data = self
             .immediate_data
@@ -188,7 +189,7 @@ impl ClientMemoryWriter<'_> {
     }
 }
 
-impl Drop for ClientMemoryWriter<'_> {
+impl Drop for TokenMemoryWriter<'_> {
     /// If the request was cancelled, closes the queue pair to stop the outstanding WRITEs. A WRITE
     /// that was still being posted is not in `pending_writes`, but cancelling the post has already
     /// closed the queue pair.

@@ -19,7 +19,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 
 /// All sessions of a gateway.
-pub(super) struct Sessions {
+pub(super) struct TokenSessions {
     table: Mutex<SessionTable>,
     permits: Arc<Semaphore>,
     idle_timeout: Duration,
@@ -39,12 +39,12 @@ pub(super) struct Connection {
     /// Declared before the permits, so that the queue pair is dropped before they are released.
     queue_pair: ForeignPair,
     allocator: ClientAllocator,
-    usage: Mutex<Usage>,
+    usage: Mutex<ConnectionActivity>,
     _user_connection: UserConnection,
     _permit: OwnedSemaphorePermit,
 }
 
-struct Usage {
+struct ConnectionActivity {
     active_requests: usize,
     last_used: Instant,
 }
@@ -57,7 +57,7 @@ impl Connection {
         user_connection: UserConnection,
         permit: OwnedSemaphorePermit,
     ) -> Self {
-        let usage = Mutex::new(Usage {
+        let usage = Mutex::new(ConnectionActivity {
             active_requests: 0,
             last_used: Instant::now(),
         });
@@ -76,7 +76,7 @@ impl Connection {
 pub(super) struct ConnectionGuard {
     connection: Arc<Connection>,
     /// The connection's id and the table that holds it. `None` for a single-use connection.
-    registration: Option<(SessionId, Weak<Sessions>)>,
+    registration: Option<(SessionId, Weak<TokenSessions>)>,
 }
 
 impl ConnectionGuard {
@@ -115,7 +115,7 @@ impl Drop for ConnectionGuard {
     }
 }
 
-impl Sessions {
+impl TokenSessions {
     pub(super) fn new(max_sessions: usize, idle_timeout: Duration) -> Arc<Self> {
         let permits = Arc::new(Semaphore::new(max_sessions));
         Arc::new_cyclic(|weak_self| Self {
@@ -130,7 +130,7 @@ impl Sessions {
     pub(super) fn acquire_permit(&self) -> Result<OwnedSemaphorePermit, TransferError> {
         let permit = self.permits.clone().try_acquire_owned();
         permit.map_err(|_| {
-            TransferError::Exhausted(
+            TransferError::ResourcesExhausted(
                 "the gateway has too many RDMA connections and prepared transfers",
             )
         })
@@ -234,13 +234,16 @@ impl Sessions {
         };
         let closed_count = expired_connections.len() + expired_transfers.len();
         if closed_count > 0 {
-            tracing::debug!(closed = closed_count, "closed idle, expired or broken RDMA sessions");
+            tracing::debug!(
+                closed = closed_count,
+                "closed idle, expired or broken RDMA sessions"
+            );
         }
         has_sessions
     }
 }
 
-async fn run_sweeper(sessions: Weak<Sessions>) {
+async fn run_sweeper(sessions: Weak<TokenSessions>) {
     loop {
         tokio::time::sleep(SWEEP_INTERVAL).await;
         if !sessions.upgrade().is_some_and(|sessions| sessions.sweep()) {

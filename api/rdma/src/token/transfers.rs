@@ -9,14 +9,16 @@
 //! Invariant: a transfer runs only once, and only for the user who prepared it.
 
 use super::super::memory::user_share_bytes;
-use super::incoming::{ExpectedChecksums, TokenSource};
+use super::incoming::{ExpectedChecksums, TokenBodySource};
 use super::negotiated::{NegotiatedTransfer, PendingTransfer, SessionPermits};
 use super::{DeliverError, TokenService, TransferError, outgoing, peer_address, queue_pair_token};
 use std::time::{Duration, Instant};
 use tenfour_ops::transfer::BodyStream;
 use tenfour_rdma::{PeerAccess, RemoteAddress};
 use tenfour_types::Scaled;
-use tenfour_types::rdma_token::control::{Connected, Op, Prepare, Ready};
+use tenfour_types::rdma_token::control::{
+    ConnectResponse, PrepareRequest, ReadyRequest, TransferDirection,
+};
 use tenfour_types::rdma_token::{Psn, QueuePairToken, SessionId};
 use tokio::time::{sleep, timeout};
 
@@ -29,11 +31,11 @@ impl TokenService {
     pub async fn prepare_transfer(
         &self,
         owner: &str,
-        prepare_request: Prepare,
-    ) -> Result<Connected, TransferError> {
-        let device = self.open_device().await?;
+        prepare_request: PrepareRequest,
+    ) -> Result<ConnectResponse, TransferError> {
+        let device = self.get_or_open_device().await?;
         let max_bytes = user_share_bytes(device.domain.pool()) as u64;
-        if prepare_request.op == Op::Put && prepare_request.bytes > max_bytes {
+        if prepare_request.op == TransferDirection::Put && prepare_request.bytes > max_bytes {
             return Err(TransferError::TooLarge { max_bytes });
         }
         let (user_connection, session_permit) = (
@@ -41,7 +43,7 @@ impl TokenService {
             self.sessions.acquire_permit()?,
         );
         let allocator = device.allocator(&user_connection);
-        let remote_access = if prepare_request.op == Op::Put {
+        let remote_access = if prepare_request.op == TransferDirection::Put {
             PeerAccess::WriteOnly
         } else {
             PeerAccess::None
@@ -51,11 +53,12 @@ impl TokenService {
             .create_queue_pair(remote_access, Some(&prepare_request.queue_pair.gid))?;
         let (local_address, mut staging) = (queue_pair.local_address(), None);
         let mut token = queue_pair_token(&local_address);
-        if prepare_request.op == Op::Put {
+        if prepare_request.op == TransferDirection::Put {
             let buffer_len = usize::try_from(prepare_request.bytes).unwrap_or(usize::MAX);
             let lease_result = allocator.lease(buffer_len).await;
-            let (buffer, permit) = lease_result
-                .map_err(|_| TransferError::Exhausted("no registered memory is available"))?;
+            let (buffer, permit) = lease_result.map_err(|_| {
+                TransferError::ResourcesExhausted("no registered memory is available")
+            })?;
             queue_pair.post_receive().map_err(transfer_failed_error)?;
             let exposed_buffer = queue_pair.expose_for_write(buffer)?;
             let RemoteAddress { address, key } = exposed_buffer.remote_address();
@@ -69,7 +72,7 @@ impl TokenService {
         }
         let negotiated_transfer = NegotiatedTransfer {
             params: prepare_request,
-            staging,
+            staging_buffer: staging,
             queue_pair,
             allocator,
             client_buffer: RemoteAddress { address: 0, key: 0 },
@@ -85,7 +88,7 @@ impl TokenService {
             transfer: negotiated_transfer,
             expires_at,
         });
-        Ok(Connected {
+        Ok(ConnectResponse {
             session: session_id,
             queue_pair: token,
             psn: Psn::new(local_address.psn),
@@ -94,10 +97,10 @@ impl TokenService {
 
     /// Connects the local queue pair, after the client has reported that its own queue pair is
     /// ready. Removes the transfer from the session table, even on failure.
-    pub async fn mark_ready(
+    pub async fn take_and_connect_transfer(
         &self,
         owner: &str,
-        ready_request: &Ready,
+        ready_request: &ReadyRequest,
     ) -> Result<NegotiatedTransfer, TransferError> {
         let pending_transfer = self
             .sessions
@@ -108,7 +111,9 @@ impl TokenService {
             return Err(TransferError::WrongCookie);
         }
         let params = &negotiated_transfer.params;
-        let queue_pair_number = ready_request.queue_pair.unwrap_or(params.queue_pair.number);
+        let queue_pair_number = ready_request
+            .queue_pair_number
+            .unwrap_or(params.queue_pair.number);
         negotiated_transfer
             .queue_pair
             .connect(peer_address(
@@ -132,7 +137,7 @@ impl TokenService {
 
 impl NegotiatedTransfer {
     /// Returns the negotiated parameters.
-    pub fn params(&self) -> &Prepare {
+    pub fn params(&self) -> &PrepareRequest {
         &self.params
     }
 
@@ -141,7 +146,7 @@ impl NegotiatedTransfer {
     pub async fn receive(
         &mut self,
         expected_checksums: ExpectedChecksums,
-    ) -> Result<TokenSource, TransferError> {
+    ) -> Result<TokenBodySource, TransferError> {
         let arrival_result = timeout(self.write_timeout, self.queue_pair.next_arrival()).await;
         let arrival_result = arrival_result.map_err(|_| {
             TransferError::Failed("timed out waiting for the client's RDMA WRITE".to_owned())
@@ -155,14 +160,17 @@ impl NegotiatedTransfer {
             );
             return Err(TransferError::Failed(message));
         }
-        let (exposed_buffer, permit) = self.staging.take().ok_or(TransferError::NoSuchTransfer)?;
+        let (exposed_buffer, permit) = self
+            .staging_buffer
+            .take()
+            .ok_or(TransferError::NoSuchTransfer)?;
         let buffer = exposed_buffer.revoke();
         let buffer = buffer.ok_or_else(|| {
             TransferError::Failed(
                 "the RDMA device failed to deregister the transfer's buffer".to_owned(),
             )
         })?;
-        Ok(TokenSource::from_staging_buffer(
+        Ok(TokenBodySource::from_staging_buffer(
             buffer,
             permit,
             self.params.bytes,

@@ -109,7 +109,7 @@ where
         let receive_result = receive(body, &limits, &shared_state, &progress).await;
         let verify_result = receive_result.and_then(|bytes| {
             if !is_aws_chunked {
-                verify(&bytes, &expected_digests, &[])?;
+                verify_digests(&bytes, &expected_digests, &[])?;
             }
             Ok(bytes)
         });
@@ -190,7 +190,7 @@ where
 }
 
 /// Verifies a decoded body against the digests in its headers and trailers.
-pub fn verify(
+pub fn verify_digests(
     bytes: &[u8],
     expected_digests: &ExpectedDigests,
     trailers: &[(String, String)],
@@ -203,7 +203,7 @@ pub fn verify(
         }
     }
     let trailing_checksum = expected_digests
-        .trailer_kind
+        .trailer_checksum_kind
         .map(|kind| parse_trailer_checksum(kind, trailers))
         .transpose()?;
     if let Some(declared_checksum) = expected_digests

@@ -37,7 +37,7 @@ pub enum DecodeStep {
     /// Supply the next HTTP body frame, or call `finish` if the body has ended.
     NeedInput,
     /// This many bytes at the front of the frame are object data. The caller must split them off
-    /// and pass them to [`Decoder::consume`].
+    /// and pass them to [`AwsChunkedDecoder::consume`].
     Data(usize),
     /// The body is complete and valid.
     End,
@@ -56,14 +56,14 @@ enum State {
 }
 
 /// A streaming `aws-chunked` decoder.
-pub struct Decoder {
+pub struct AwsChunkedDecoder {
     state: State,
     verifier: Option<ChunkVerifier>,
     trailers: Vec<(String, String)>,
     expects_trailers: bool,
 }
 
-impl Decoder {
+impl AwsChunkedDecoder {
     /// Chunks are unsigned if `verifier` is `None`. If `expects_trailers` is set, signed chunks
     /// must be followed by signed trailers.
     pub fn new(verifier: Option<ChunkVerifier>, expects_trailers: bool) -> Self {
@@ -255,7 +255,7 @@ mod tests {
         reason = "the tuple of data and trailers is used only here"
     )]
     fn decode(
-        mut decoder: Decoder,
+        mut decoder: AwsChunkedDecoder,
         body: &[u8],
         split_points: &[usize],
     ) -> Result<(Vec<u8>, Vec<(String, String)>), FramingError> {
@@ -312,7 +312,7 @@ mod tests {
     fn aws_example_signed_chunks_are_verified() {
         let (verifier, body) = aws_example();
         let (data, trailers) = decode(
-            Decoder::new(Some(verifier), false),
+            AwsChunkedDecoder::new(Some(verifier), false),
             &body,
             &[5, 70_000, 66_000],
         )
@@ -328,7 +328,7 @@ mod tests {
             let (verifier, mut body) = aws_example();
             body[offset] ^= 1;
             assert!(
-                decode(Decoder::new(Some(verifier), false), &body, &[]).is_err(),
+                decode(AwsChunkedDecoder::new(Some(verifier), false), &body, &[]).is_err(),
                 "{offset}"
             );
         }
@@ -338,14 +338,14 @@ mod tests {
     fn missing_signature_or_final_chunk_is_detected() {
         let (verifier, body) = aws_example();
         let truncated_result = decode(
-            Decoder::new(Some(verifier), false),
+            AwsChunkedDecoder::new(Some(verifier), false),
             &body[..body.len() - 90],
             &[],
         );
         assert_eq!(truncated_result, Err(FramingError::Truncated));
         let (verifier, _) = aws_example();
         let unsigned_result = decode(
-            Decoder::new(Some(verifier), false),
+            AwsChunkedDecoder::new(Some(verifier), false),
             b"3\r\nabc\r\n0\r\n\r\n",
             &[],
         );
@@ -355,7 +355,7 @@ mod tests {
         );
         let (verifier, body) = aws_example();
         assert_eq!(
-            decode(Decoder::new(Some(verifier), true), &body, &[]),
+            decode(AwsChunkedDecoder::new(Some(verifier), true), &body, &[]),
             Err(FramingError::WrongSignature)
         );
     }
@@ -390,7 +390,7 @@ mod tests {
             )
         };
         let new_decoder =
-            || Decoder::new(Some(ChunkVerifier::new(secret, date, scope, "00")), true);
+            || AwsChunkedDecoder::new(Some(ChunkVerifier::new(secret, date, scope, "00")), true);
         let (data, trailers) = decode(new_decoder(), build_body(false).as_bytes(), &[]).unwrap();
         assert_eq!(data, b"abc");
         assert_eq!(
@@ -413,24 +413,31 @@ mod tests {
                 body.extend(b"\r\n");
             }
             body.extend(b"0\r\nX-Amz-Checksum-Crc32: AAAAAA==\r\n\r\n");
-            let (data, trailers) = decode(Decoder::new(None, true), &body, &split_points).unwrap();
+            let (data, trailers) = decode(AwsChunkedDecoder::new(None, true), &body, &split_points).unwrap();
             prop_assert_eq!(data, chunks.concat());
             prop_assert_eq!(trailers, vec![("x-amz-checksum-crc32".to_owned(), "AAAAAA==".to_owned())]);
         }
 
         #[test]
         fn decoder_never_panics_or_loops(body in proptest::collection::vec(any::<u8>(), 0..400), split_points in proptest::collection::vec(any::<usize>(), 0..5)) {
-            let _ = decode(Decoder::new(None, false), &body, &split_points);
+            let _ = decode(AwsChunkedDecoder::new(None, false), &body, &split_points);
         }
     }
 
     #[test]
     fn oversized_chunks_and_lines_are_rejected_without_buffering() {
         let oversized_header = b"FFFFFFFFFFFFFFFFF\r\n";
-        assert!(decode(Decoder::new(None, false), oversized_header, &[]).is_err());
-        assert!(decode(Decoder::new(None, false), b"+5\r\nabcde\r\n0\r\n\r\n", &[]).is_err());
-        assert!(decode(Decoder::new(None, false), &[b'0'; 1000], &[]).is_err());
-        let mut decoder = Decoder::new(None, false);
+        assert!(decode(AwsChunkedDecoder::new(None, false), oversized_header, &[]).is_err());
+        assert!(
+            decode(
+                AwsChunkedDecoder::new(None, false),
+                b"+5\r\nabcde\r\n0\r\n\r\n",
+                &[]
+            )
+            .is_err()
+        );
+        assert!(decode(AwsChunkedDecoder::new(None, false), &[b'0'; 1000], &[]).is_err());
+        let mut decoder = AwsChunkedDecoder::new(None, false);
         let mut frame = Bytes::from_static(b"7FFFFFFFFFFFFFFF\r\nabc");
         assert_eq!(decoder.step(&mut frame), Ok(DecodeStep::Data(3)));
     }

@@ -26,7 +26,7 @@ pub struct ExpectedDigests {
     /// The value of an `x-amz-checksum-*` header.
     pub checksum: Option<Checksum>,
     /// The algorithm of the checksum that `x-amz-trailer` announces.
-    pub trailer_kind: Option<ChecksumKind>,
+    pub trailer_checksum_kind: Option<ChecksumKind>,
     /// The algorithm in `x-amz-sdk-checksum-algorithm`. A checksum of this kind is computed and
     /// stored even if the client supplies no value for it.
     pub sdk_algorithm: Option<ChecksumKind>,
@@ -109,7 +109,7 @@ impl ExpectedDigests {
             None => {}
         }
         match trailer_algorithm {
-            Some(Algorithm::Stored(kind)) => expected_digests.trailer_kind = Some(kind),
+            Some(Algorithm::Stored(kind)) => expected_digests.trailer_checksum_kind = Some(kind),
             Some(Algorithm::Transient(kind)) => {
                 expected_digests.transient_checksum = Some(TransientChecksum { kind, value: None });
             }
@@ -122,7 +122,10 @@ impl ExpectedDigests {
     }
 
     /// Parses the digests of a request whose body is XML or JSON rather than object data.
-    pub fn for_document(headers: &HeaderMap, query: Option<&str>) -> Result<Self, Rejection> {
+    pub fn from_document_headers(
+        headers: &HeaderMap,
+        query: Option<&str>,
+    ) -> Result<Self, Rejection> {
         if !Query::parse(query).is_some_and(|query| query.has("uploadId")) {
             return Self::from_headers(headers);
         }
@@ -141,13 +144,13 @@ impl ExpectedDigests {
         self.checksum
             .as_ref()
             .map(|checksum| checksum.kind)
-            .or(self.trailer_kind)
+            .or(self.trailer_checksum_kind)
             .or(self.sdk_algorithm)
     }
 
     /// Whether a checksum is expected in a trailer.
     pub fn expects_trailer(&self) -> bool {
-        self.trailer_kind.is_some()
+        self.trailer_checksum_kind.is_some()
             || self
                 .transient_checksum
                 .as_ref()
@@ -401,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn algorithm_without_value_is_stored() {
+    fn sdk_algorithm_without_value_selects_stored_checksum() {
         assert_eq!(
             parse_headers(&[("x-amz-sdk-checksum-algorithm", "CRC64NVME")])
                 .unwrap()
@@ -416,7 +419,7 @@ mod tests {
         assert_eq!(to_header_value(&composite_checksum), "AAAAAA==-3");
     }
     #[test]
-    fn transient_checksums_are_verified_or_rejected() {
+    fn transient_checksum_headers_are_parsed_or_rejected() {
         let sha512 = STANDARD.encode([7; 64]);
         for headers in [
             vec![("x-amz-checksum-sha512", sha512.as_str())],

@@ -12,43 +12,43 @@ use bytes::Bytes;
 const DELIMITER_SUFFIX_BYTES: usize = 2;
 
 /// Separates the file of a form upload from the rest of the body.
-pub struct FileScanner {
+pub struct FormFileScanner {
     /// CRLF, two hyphens and the boundary.
     delimiter: Vec<u8>,
     /// Withheld bytes, which may be the start of the delimiter.
     withheld_bytes: Vec<u8>,
     emitted_bytes: u64,
-    is_complete: bool,
+    has_found_end: bool,
 }
 
-impl FileScanner {
+impl FormFileScanner {
     /// `boundary` includes its two leading hyphens.
     pub fn new(boundary: &[u8]) -> Self {
         Self {
             delimiter: [b"\r\n", boundary].concat(),
             withheld_bytes: Vec::new(),
             emitted_bytes: 0,
-            is_complete: false,
+            has_found_end: false,
         }
     }
 
     /// Consumes the next bytes of the body, and returns the bytes that are now known to belong to
     /// the file.
     pub fn push(&mut self, data: &[u8]) -> Bytes {
-        if self.is_complete {
+        if self.has_found_end {
             return Bytes::new();
         }
         let mut bytes = [&self.withheld_bytes, data].concat();
         let delimiter_len = self.delimiter.len();
-        let is_closing_delimiter = |offset: &usize| {
+        let has_delimiter_suffix = |offset: &usize| {
             matches!(
                 bytes.get(offset + delimiter_len..offset + delimiter_len + DELIMITER_SUFFIX_BYTES),
                 Some(b"--" | b"\r\n")
             )
         };
         let file_end =
-            memchr::memmem::find_iter(&bytes, &self.delimiter).find(is_closing_delimiter);
-        self.is_complete = file_end.is_some();
+            memchr::memmem::find_iter(&bytes, &self.delimiter).find(has_delimiter_suffix);
+        self.has_found_end = file_end.is_some();
         match file_end {
             Some(end) => bytes.truncate(end),
             None => {
@@ -65,7 +65,7 @@ impl FileScanner {
 
     /// Returns the file size, once the end of the file has been found.
     pub fn size(&self) -> Option<u64> {
-        self.is_complete.then_some(self.emitted_bytes)
+        self.has_found_end.then_some(self.emitted_bytes)
     }
 
     /// Returns an upper bound on the file size, given that the body has `unread_bytes` more bytes.
@@ -92,7 +92,7 @@ mod tests {
         ] {
             let body = [&file[..], b"\r\n--x", tail.as_bytes()].concat();
             for chunk_bytes in 1..=body.len() {
-                let (mut scanner, mut output) = (FileScanner::new(b"--x"), Vec::new());
+                let (mut scanner, mut output) = (FormFileScanner::new(b"--x"), Vec::new());
                 assert!(scanner.max_size(body.len() as u64) >= file.len() as u64);
                 for chunk in body.chunks(chunk_bytes) {
                     output.extend(scanner.push(chunk));

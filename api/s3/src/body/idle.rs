@@ -47,12 +47,12 @@ impl IdleConnections {
 }
 
 /// Clients that have stalled in the middle of a request body.
-pub struct IdleSenders {
+pub struct StalledUploaders {
     grace_period: Duration,
     connections: Mutex<IdleConnections>,
 }
 
-impl IdleSenders {
+impl StalledUploaders {
     /// A client is never evicted before it has been idle for `grace_period`.
     pub fn new(grace_period: Duration) -> Self {
         Self {
@@ -80,9 +80,9 @@ impl IdleSenders {
     }
 }
 
-/// Removes a client from `IdleSenders` when dropped.
+/// Removes a client from `StalledUploaders` when dropped.
 struct IdleGuard<'a> {
-    senders: &'a IdleSenders,
+    senders: &'a StalledUploaders,
     key: IdleKey,
 }
 

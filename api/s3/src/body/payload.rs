@@ -6,9 +6,9 @@
 //! signature, digest and checksum in the request matched, and the body ended where expected.
 
 use super::chunk_signer::{ChunkVerifier, SeedSignature};
-use super::chunked::{DecodeStep, Decoder, FramingError};
+use super::chunked::{AwsChunkedDecoder, DecodeStep, FramingError};
 use super::expected::{ExpectedDigests, parse_trailer_checksum, parse_transient_trailer_checksum};
-use super::form_file::FileScanner;
+use super::form_file::FormFileScanner;
 use super::progress::BodyProgress;
 use aws_lc_rs::digest::{Context as DigestContext, SHA256};
 use bytes::Bytes;
@@ -97,12 +97,12 @@ impl RawBody {
     ) -> Option<BodySource<Incoming>> {
         let decoder = match &self.payload.framing {
             Framing::Plain => None,
-            Framing::UnsignedChunks => Some(Decoder::new(None, false)),
+            Framing::UnsignedChunks => Some(AwsChunkedDecoder::new(None, false)),
             Framing::SignedChunks { has_trailers } => {
                 let seed = self.seed.as_ref()?;
                 let verifier =
                     ChunkVerifier::new(secret_key, amz_date, &seed.scope, &seed.signature);
-                Some(Decoder::new(Some(verifier), *has_trailers))
+                Some(AwsChunkedDecoder::new(Some(verifier), *has_trailers))
             }
         };
         let (size, sha256) = (self.payload.size, self.payload.sha256);
@@ -125,7 +125,7 @@ pub struct FormFile {
     /// already passed through `scanner`.
     pub initial_data: Bytes,
     /// Finds the end of the file.
-    pub scanner: FileScanner,
+    pub scanner: FormFileScanner,
     /// The unread remainder of the body.
     pub body: Incoming,
     pub progress: BodyProgress,
@@ -152,9 +152,9 @@ impl BodySource<Incoming> {
         let is_eof = body.is_end_stream();
         let source = Self::new(body, size, None, None, expected_digests, stored_kinds);
         Self {
-            frame: initial_data,
+            unread_frame_data: initial_data,
             scanner: Some(scanner),
-            min_size: *size_range.start(),
+            min_form_file_size: *size_range.start(),
             is_eof,
             progress,
             ..source
@@ -167,18 +167,18 @@ pub struct BodySource<B> {
     body: B,
     size: u64,
     bytes_read: u64,
-    frame: Bytes,
-    decoder: Option<Decoder>,
+    unread_frame_data: Bytes,
+    decoder: Option<AwsChunkedDecoder>,
     /// Set for form uploads. `size` is an upper bound until the scanner finds the end of the file.
-    scanner: Option<FileScanner>,
-    min_size: u64,
+    scanner: Option<FormFileScanner>,
+    min_form_file_size: u64,
     is_eof: bool,
     progress: BodyProgress,
     slow_client_guard: SlowClientGuard,
     expected_digests: ExpectedDigests,
     hashers: Option<Hashers>,
     transient_verifier: Option<TransientVerifier>,
-    sha256: Option<(DigestContext, [u8; 32])>,
+    sha256_hasher_and_expected: Option<(DigestContext, [u8; 32])>,
 }
 
 impl<B> BodySource<B>
@@ -190,7 +190,7 @@ where
         body: B,
         size: u64,
         sha256: Option<[u8; 32]>,
-        decoder: Option<Decoder>,
+        decoder: Option<AwsChunkedDecoder>,
         expected_digests: ExpectedDigests,
         stored_kinds: &[ChecksumKind],
     ) -> Self {
@@ -202,10 +202,10 @@ where
             body,
             size,
             bytes_read: 0,
-            frame: Bytes::new(),
+            unread_frame_data: Bytes::new(),
             decoder,
             scanner: None,
-            min_size: 0,
+            min_form_file_size: 0,
             is_eof: false,
             progress: BodyProgress::default(),
             slow_client_guard: SlowClientGuard::for_object(),
@@ -215,18 +215,19 @@ where
                 .map(TransientVerifier::new),
             expected_digests,
             hashers: Some(Hashers::new(checksum_kinds)),
-            sha256: sha256.map(|expected_sha256| (DigestContext::new(&SHA256), expected_sha256)),
+            sha256_hasher_and_expected: sha256
+                .map(|expected_sha256| (DigestContext::new(&SHA256), expected_sha256)),
         }
     }
 
-    /// Waits for input, and returns the number of object data bytes at the front of `frame`.
+    /// Waits for input, and returns the number of object data bytes at the front of `unread_frame_data`.
     /// Returns 0 only at the end of the body.
-    async fn wait_for_data(&mut self) -> Result<usize, SourceError> {
+    async fn wait_for_available_bytes(&mut self) -> Result<usize, SourceError> {
         loop {
             let available_bytes = match &mut self.decoder {
-                None => self.frame.len(),
+                None => self.unread_frame_data.len(),
                 Some(decoder) => match decoder
-                    .step(&mut self.frame)
+                    .step(&mut self.unread_frame_data)
                     .map_err(framing_to_source_error)?
                 {
                     DecodeStep::Data(available_bytes) => available_bytes,
@@ -253,9 +254,9 @@ where
             Some(Ok(frame)) => {
                 if let Ok(data) = frame.into_data() {
                     self.slow_client_guard.record_received(data.len());
-                    self.frame = data;
+                    self.unread_frame_data = data;
                     if let Some(scanner) = &mut self.scanner {
-                        self.frame = scanner.push(&self.frame);
+                        self.unread_frame_data = scanner.push(&self.unread_frame_data);
                         self.size = self.size.min(scanner.size().unwrap_or(u64::MAX));
                     }
                 }
@@ -267,7 +268,7 @@ where
                 self.progress.mark_drained();
                 self.decoder
                     .as_mut()
-                    .map_or(Ok(()), Decoder::finish)
+                    .map_or(Ok(()), AwsChunkedDecoder::finish)
                     .map_err(framing_to_source_error)
             }
         }
@@ -281,7 +282,7 @@ where
         if self.expected_digests.md5.is_some() && self.expected_digests.md5 != digests.md5 {
             return Err(SourceError::Md5Mismatch);
         }
-        if let Some((sha256, expected_sha256)) = self.sha256.take()
+        if let Some((sha256, expected_sha256)) = self.sha256_hasher_and_expected.take()
             && sha256.finish().as_ref() != expected_sha256
         {
             return Err(SourceError::SignatureMismatch);
@@ -292,9 +293,9 @@ where
         let trailers = self
             .decoder
             .as_ref()
-            .map(Decoder::trailers)
+            .map(AwsChunkedDecoder::trailers)
             .unwrap_or_default();
-        if let Some(kind) = self.expected_digests.trailer_kind {
+        if let Some(kind) = self.expected_digests.trailer_checksum_kind {
             verify_checksum(&parse_trailer_checksum(kind, trailers)?, &checksums)?;
         }
         if let Some(verifier) = self.transient_verifier.take() {
@@ -345,7 +346,7 @@ where
 
     async fn ready(&mut self) -> Result<(), SourceError> {
         if self.bytes_read < self.size {
-            self.wait_for_data().await?;
+            self.wait_for_available_bytes().await?;
         }
         Ok(())
     }
@@ -355,14 +356,16 @@ where
         if remaining_bytes == 0 {
             return Ok(0);
         }
-        let available_bytes = self.wait_for_data().await?;
+        let available_bytes = self.wait_for_available_bytes().await?;
         if available_bytes == 0 {
             return Err(SourceError::Truncated);
         }
         if available_bytes as u64 > remaining_bytes {
             return Err(SourceError::TooLong);
         }
-        let chunk = self.frame.split_to(available_bytes.min(buffer.len()));
+        let chunk = self
+            .unread_frame_data
+            .split_to(available_bytes.min(buffer.len()));
         let (output, _) = buffer.split_at_mut(chunk.len());
         output.copy_from_slice(&chunk);
         if let Some(decoder) = &mut self.decoder {
@@ -374,7 +377,7 @@ where
         if let Some(verifier) = &mut self.transient_verifier {
             verifier.update(output);
         }
-        if let Some((sha256, _)) = &mut self.sha256 {
+        if let Some((sha256, _)) = &mut self.sha256_hasher_and_expected {
             sha256.update(&*output);
         }
         self.bytes_read += output.len() as u64;
@@ -393,7 +396,7 @@ where
         if self.bytes_read != self.size {
             return Err(SourceError::Truncated);
         }
-        if self.wait_for_data().await? > 0 {
+        if self.wait_for_available_bytes().await? > 0 {
             return Err(SourceError::TooLong);
         }
         if !self.is_size_exact() {
@@ -401,7 +404,7 @@ where
                 "the form ends without a closing boundary".into(),
             ));
         }
-        if self.size < self.min_size {
+        if self.size < self.min_form_file_size {
             return Err(SourceError::Truncated);
         }
         self.verify_hashes(digests)
@@ -440,7 +443,7 @@ mod tests {
         StreamBody::new(futures::stream::iter(frames))
     }
 
-    async fn drain<B: Body<Data = Bytes> + Unpin + Send>(
+    async fn read_all_and_finish<B: Body<Data = Bytes> + Unpin + Send>(
         mut source: BodySource<B>,
     ) -> Result<(Vec<u8>, BodySummary), SourceError> {
         let (mut data, mut buffer) = (Vec::new(), [0; 4]);
@@ -482,7 +485,7 @@ mod tests {
             digests,
             &[ChecksumKind::Crc64Nvme],
         );
-        let (bytes, summary) = drain(source).await.unwrap();
+        let (bytes, summary) = read_all_and_finish(source).await.unwrap();
         assert_eq!(bytes, b"hello world");
         assert_eq!(summary.etag, ETAG);
         assert_eq!(summary.checksums.len(), 2);
@@ -491,7 +494,7 @@ mod tests {
     #[tokio::test]
     async fn every_mismatch_is_detected() {
         let read_body = |frame_texts: &[&str], size, sha256, headers: &[(&'static str, &str)]| {
-            drain(BodySource::new(
+            read_all_and_finish(BodySource::new(
                 body_from_frames(frame_texts),
                 size,
                 sha256,
@@ -557,11 +560,11 @@ mod tests {
         let read_body = |trailer: &str, announced_trailer: &str| {
             let text = format!("5\r\nhello\r\n6\r\n world\r\n0\r\n{trailer}\r\n\r\n");
             let digests = expected_digests(&[("x-amz-trailer", announced_trailer)]);
-            drain(BodySource::new(
+            read_all_and_finish(BodySource::new(
                 body_from_frames(&[&text]),
                 11,
                 None,
-                Some(Decoder::new(None, false)),
+                Some(AwsChunkedDecoder::new(None, false)),
                 digests,
                 &[],
             ))
@@ -607,11 +610,11 @@ mod tests {
     #[tokio::test]
     async fn chunked_length_mismatch_is_rejected() {
         let read_body = |text: &str, size| {
-            drain(BodySource::new(
+            read_all_and_finish(BodySource::new(
                 body_from_frames(&[text]),
                 size,
                 None,
-                Some(Decoder::new(None, false)),
+                Some(AwsChunkedDecoder::new(None, false)),
                 expected_digests(&[]),
                 &[],
             ))
@@ -653,7 +656,10 @@ mod tests {
             &[],
         );
         source.slow_client_guard = SlowClientGuard::new(Duration::from_millis(5), Duration::ZERO);
-        assert_eq!(drain(source).await.unwrap_err(), SourceError::TimedOut);
+        assert_eq!(
+            read_all_and_finish(source).await.unwrap_err(),
+            SourceError::TimedOut
+        );
     }
 
     #[tokio::test]
@@ -672,7 +678,7 @@ mod tests {
         source.slow_client_guard = SlowClientGuard::new(Duration::from_secs(3600), Duration::ZERO);
         source.progress = permit.body_progress();
         let drain_future = async {
-            let result = drain(source).await;
+            let result = read_all_and_finish(source).await;
             drop(permit);
             result
         };

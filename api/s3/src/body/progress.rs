@@ -1,7 +1,7 @@
 //! Tracks whether a request body was read to the end. Also lets a client that stalls mid-body be
 //! evicted when other clients are waiting for a connection.
 
-use super::idle::IdleSenders;
+use super::idle::StalledUploaders;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -10,12 +10,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 #[derive(Clone, Default)]
 pub struct BodyProgress {
     is_drained: Arc<AtomicBool>,
-    idle_senders: Option<Arc<IdleSenders>>,
+    idle_senders: Option<Arc<StalledUploaders>>,
 }
 
 impl BodyProgress {
     /// Creates a tracker whose client can be evicted through `idle_senders` when it stalls.
-    pub fn new(idle_senders: Arc<IdleSenders>) -> Self {
+    pub fn new(idle_senders: Arc<StalledUploaders>) -> Self {
         Self {
             idle_senders: Some(idle_senders),
             ..Self::default()

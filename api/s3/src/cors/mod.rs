@@ -5,7 +5,7 @@
 
 mod rules;
 
-pub use rules::{CORS_DOCUMENT, CorsRules, validate};
+pub use rules::{CORS_DOCUMENT, CorsRules, validate_cors_config};
 
 use crate::errors::{self, Rejection, custom_rejection};
 use crate::request::host;
@@ -45,7 +45,7 @@ pub struct Cors {
     backend: Arc<dyn Backend>,
     config_refresher: ConfigRefresher,
     last_refresh_at: Mutex<Option<Instant>>,
-    domain: Option<String>,
+    virtual_host_domain: Option<String>,
 }
 
 /// The parts of a request that determine its response's CORS headers.
@@ -56,14 +56,14 @@ pub struct CorsRequest {
 }
 
 impl Cors {
-    /// `domain` is the base domain of virtual-hosted buckets.
+    /// `virtual_host_domain` is the base domain of virtual-hosted buckets.
     pub fn new(backend: Arc<dyn Backend>, domain: Option<&String>) -> Self {
         let config_refresher = ConfigRefresher::new(backend.clone());
         Self {
             backend,
             config_refresher,
             last_refresh_at: Mutex::default(),
-            domain: domain.cloned(),
+            virtual_host_domain: domain.cloned(),
         }
     }
 
@@ -87,16 +87,19 @@ impl Cors {
             method.unwrap_or_default(),
             requested_headers(&parts.headers)?,
         );
-        let bucket_and_path =
-            host::bucket_and_path(&parts.headers, &parts.uri, self.domain.as_deref());
+        let bucket_and_path = host::bucket_and_path(
+            &parts.headers,
+            &parts.uri,
+            self.virtual_host_domain.as_deref(),
+        );
         let Some((bucket, _)) = bucket_and_path else {
-            return Err(not_enabled_error());
+            return Err(cors_not_enabled_error());
         };
         let build_response = |rules: Option<Arc<CorsRules>>| {
-            let rules = rules.ok_or_else(not_enabled_error)?;
+            let rules = rules.ok_or_else(cors_not_enabled_error)?;
             let rule = rules.find(origin.to_str().unwrap_or_default(), method, &header_names);
             let mut response = HttpResponse::new(Body::empty());
-            rule.ok_or_else(not_allowed_error)?
+            rule.ok_or_else(cors_not_allowed_error)?
                 .add_headers(response.headers_mut(), origin);
             if !header_names.is_empty()
                 && let Ok(allowed_headers) = HeaderValue::from_str(&header_names.join(", "))
@@ -136,8 +139,11 @@ impl Cors {
         if self.backend.config().settings.is_empty() && !parts.headers.contains_key(ORIGIN) {
             return None;
         }
-        let (bucket, _) =
-            host::bucket_and_path(&parts.headers, &parts.uri, self.domain.as_deref())?;
+        let (bucket, _) = host::bucket_and_path(
+            &parts.headers,
+            &parts.uri,
+            self.virtual_host_domain.as_deref(),
+        )?;
         Some(CorsRequest {
             bucket,
             origin: parts.headers.get(ORIGIN).cloned(),
@@ -191,13 +197,13 @@ fn requested_headers(headers: &HeaderMap) -> Result<Vec<String>, Rejection> {
             .filter(|name| !name.is_empty());
         header_names.extend(names.map(str::to_ascii_lowercase));
         if header_names.len() > PREFLIGHT_HEADERS_MAX {
-            return Err(not_allowed_error());
+            return Err(cors_not_allowed_error());
         }
     }
     Ok(header_names)
 }
 
-fn not_enabled_error() -> Rejection {
+fn cors_not_enabled_error() -> Rejection {
     let status = StatusCode::FORBIDDEN.as_u16();
     custom_rejection(
         "AccessForbidden",
@@ -208,7 +214,7 @@ fn not_enabled_error() -> Rejection {
 
 /// Returns the error for a request that no CORS rule allows. The text matches Amazon's, including
 /// the misspelling, because tools search for it.
-fn not_allowed_error() -> Rejection {
+fn cors_not_allowed_error() -> Rejection {
     let message = "CORSResponse: This CORS request is not allowed. This is usually because the evalution of \
          Origin, request method / Access-Control-Request-Method or Access-Control-Request-Headers \
          are not whitelisted by the resource's CORS spec.";

@@ -157,7 +157,7 @@ fn wildcard_matches(pattern: &str, text: &str) -> bool {
 }
 
 /// Validates a CORS configuration as S3 does.
-pub fn validate(config: &CORSConfiguration) -> Result<(), Rejection> {
+pub fn validate_cors_config(config: &CORSConfiguration) -> Result<(), Rejection> {
     let malformed_xml_error = || {
         let message = "The XML you provided was not well-formed or did not validate against our published \
              schema";
@@ -317,7 +317,7 @@ mod tests {
     #[test]
     fn invalid_rules_are_rejected_like_s3() {
         let validation_error = |rules: Vec<CORSRule>| {
-            let error = validate(&CORSConfiguration { cors_rules: rules }).err()?;
+            let error = validate_cors_config(&CORSConfiguration { cors_rules: rules }).err()?;
             Some((error.code().to_owned(), error.message().to_owned()))
         };
         assert_eq!(

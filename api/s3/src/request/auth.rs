@@ -12,7 +12,7 @@ use s3s::{S3ErrorCode, S3Result};
 use std::sync::Arc;
 use tenfour_access::Session;
 use tenfour_ops::key_usage::KeyUsageRecorder;
-use tenfour_ops::replication::replica::Replica;
+use tenfour_ops::replication::replica::ReplicaIdentity;
 use tenfour_ops::requester::{AccessRequest, LookupAuthorizer, Requester};
 use tenfour_ops::users::ConfigRefresher;
 use tenfour_ops::{Backend, OpError, actions, condition_keys, reading, upload};
@@ -27,7 +27,7 @@ pub struct AccessCheck {
 }
 
 /// A request's operation, and the object and version that it addresses.
-struct AccessTarget<'a> {
+struct RequestedOperation<'a> {
     operation: &'a str,
     key: Option<ObjectKey>,
     version: Option<VersionRef>,
@@ -47,19 +47,19 @@ impl AccessCheck {
     async fn authorize_with_refresh(
         &self,
         access_request: AccessRequest,
-        target: &AccessTarget<'_>,
+        requested: &RequestedOperation<'_>,
     ) -> Result<AccessRequest, OpError> {
         if !access_request.requester().is_anonymous() {
-            return self.authorize(access_request, target).await;
+            return self.authorize(access_request, requested).await;
         }
-        match self.authorize(access_request.clone(), target).await {
+        match self.authorize(access_request.clone(), requested).await {
             Ok(access_request) => Ok(access_request),
             // On a denial, `authorize` itself refreshes the configuration, but only for signed
             // requests. Anonymous clients can cause any number of denials, so refresh for them
             // here, through the rate-limited refresher.
             Err(_) => {
                 self.config_refresher.refresh().await?;
-                self.authorize(access_request, target).await
+                self.authorize(access_request, requested).await
             }
         }
     }
@@ -67,19 +67,19 @@ impl AccessCheck {
     async fn authorize(
         &self,
         access_request: AccessRequest,
-        target: &AccessTarget<'_>,
+        requested: &RequestedOperation<'_>,
     ) -> Result<AccessRequest, OpError> {
         LookupAuthorizer(&access_request)
             .resolve_bucket(&*self.backend)
             .await?;
-        if actions::is_authorized_after_body(target.operation) {
+        if actions::is_authorized_after_body(requested.operation) {
             return Ok(access_request);
         }
         reading::authorize_before_body(
             &*self.backend,
             access_request,
-            target.key.as_ref(),
-            target.version,
+            requested.key.as_ref(),
+            requested.version,
         )
         .await
     }
@@ -95,7 +95,7 @@ impl S3Access for AccessCheck {
         let original_headers = normalize::cloned_canonical_headers(context.extensions_mut());
         let operation = context.s3_op().name();
         reject_unsupported(context.headers()).map_err(to_s3_error)?;
-        host::check_list_buckets(operation, context.headers(), context.uri())
+        host::reject_misparsed_list_objects(operation, context.headers(), context.uri())
             .map_err(to_s3_error)?;
         reject_unknown_subresource(operation, context.uri().query()).map_err(to_s3_error)?;
         let Some(bucket) = context.s3_path().get_bucket_name() else {
@@ -132,16 +132,16 @@ impl S3Access for AccessCheck {
             None => access_request,
         };
         let access_request = match (key, get_parameter("uploadId")) {
-            (Some(key), Some(upload_id)) if actions::is_upload_operation(operation) => {
+            (Some(key), Some(upload_id)) if actions::acts_on_existing_upload(operation) => {
                 upload::with_upload_context(&*self.backend, access_request, key, &upload_id).await
             }
             _ => access_request,
         };
-        let replica = Replica::parse(get_header).map_err(to_s3_error)?;
-        let access_request = match replica {
+        let replica_headers = ReplicaIdentity::parse(get_header).map_err(to_s3_error)?;
+        let access_request = match replica_headers {
             None => access_request,
             Some(_) => access_request.with_required_action(
-                Replica::required_action(operation, version_id.is_some(), |name| {
+                ReplicaIdentity::required_action(operation, version_id.is_some(), |name| {
                     get_header(name).is_some()
                 })
                 .map_err(to_s3_error)?,
@@ -152,7 +152,7 @@ impl S3Access for AccessCheck {
         let access_request = self
             .authorize_with_refresh(
                 access_request,
-                &AccessTarget {
+                &RequestedOperation {
                     operation,
                     key,
                     version,
@@ -161,8 +161,8 @@ impl S3Access for AccessCheck {
             .await
             .map_err(to_s3_error)?;
         context.extensions_mut().insert(access_request);
-        if let Some(replica) = replica {
-            context.extensions_mut().insert(replica);
+        if let Some(replica_headers) = replica_headers {
+            context.extensions_mut().insert(replica_headers);
         }
         Ok(())
     }
@@ -172,11 +172,11 @@ impl S3Access for AccessCheck {
 /// signature that s3s verified. If the request was rewritten without its signature after
 /// verification, the requester is already in the extensions.
 fn resolve_requester(context: &mut S3AccessContext<'_>) -> Requester {
-    let signer = context.credentials().map(|credentials| {
+    let signed_requester = context.credentials().map(|credentials| {
         Requester::new(&credentials.access_key, credentials.secret_key.expose())
     });
     let extensions = context.extensions_mut();
-    let requester = signer
+    let requester = signed_requester
         .or_else(|| extensions.get().cloned())
         .unwrap_or_else(Requester::anonymous);
     let requester = requester

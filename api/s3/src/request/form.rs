@@ -4,7 +4,7 @@
 //! s3s would buffer the whole file in memory, so it is given a [`placeholder_request`] instead, and
 //! the real form is passed in that request's extensions.
 
-use crate::body::form_file::FileScanner;
+use crate::body::form_file::FormFileScanner;
 use crate::body::payload::FormFile;
 use crate::body::progress::BodyProgress;
 use crate::errors::{self, Rejection};
@@ -64,7 +64,7 @@ pub fn malformed_form_error() -> Rejection {
 }
 
 /// Reads a form's body up to the start of its file, and parses the fields.
-pub async fn receive(
+pub async fn receive_fields(
     mut body: Incoming,
     progress: &BodyProgress,
     peer: &UnauthenticatedPeer,
@@ -92,7 +92,7 @@ pub async fn receive(
             file,
         }) = ParsedForm::parse(&bytes)
         {
-            let mut scanner = FileScanner::new(boundary);
+            let mut scanner = FormFileScanner::new(boundary);
             let initial_data = scanner.push(file);
             return Ok(FormUpload {
                 fields,

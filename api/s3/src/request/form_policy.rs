@@ -42,7 +42,7 @@ pub fn enforce(fields: &FormFields, bucket: &str) -> Result<RangeInclusive<u64>,
     if OffsetDateTime::now_utc() >= expiration {
         return Err(access_denied_error("Policy expired."));
     }
-    let mut covered_fields = Vec::new();
+    let mut fields_with_condition = Vec::new();
     for condition in &conditions {
         match condition {
             Condition::ContentLengthRange(range_min, range_max) => {
@@ -73,7 +73,7 @@ pub fn enforce(fields: &FormFields, bucket: &str) -> Result<RangeInclusive<u64>,
                         "Policy Condition failed: {condition:?}"
                     )));
                 }
-                covered_fields.push(name);
+                fields_with_condition.push(name);
             }
         }
     }
@@ -85,7 +85,7 @@ pub fn enforce(fields: &FormFields, bucket: &str) -> Result<RangeInclusive<u64>,
     };
     match fields
         .keys()
-        .find(|name| !is_exempt(name) && !covered_fields.contains(name))
+        .find(|name| !is_exempt(name) && !fields_with_condition.contains(name))
     {
         Some(name) => Err(access_denied_error(&format!("Extra input fields: {name}"))),
         None => Ok(min_bytes..=max_bytes),

@@ -92,12 +92,12 @@ pub fn admit(parts: &mut Parts, rules: &RequestRules) -> Result<AdmittedRequest,
     unsupported::check_preconditions(&parts.method, &parts.headers)?;
     if let Some(request_context) = parts.extensions.get::<RequestContext>() {
         // Policies must see the same values as the operation.
-        let canonical_parts = normalize::canonicalize_headers(&parts.headers).map(|headers| {
+        let canonicalized_parts = normalize::canonicalize_headers(&parts.headers).map(|headers| {
             let mut canonical_parts = parts.clone();
             canonical_parts.headers = headers;
             canonical_parts
         });
-        let effective_parts = canonical_parts.as_ref().unwrap_or(parts);
+        let effective_parts = canonicalized_parts.as_ref().unwrap_or(parts);
         request_context.set_condition_source(HttpConditionSource::new(
             effective_parts,
             &signature,
@@ -261,7 +261,7 @@ fn parse_payload(
 ) -> Result<PayloadInfo, Rejection> {
     let (framing, sha256) = parse_framing(headers)?;
     let allows_chunks = match signature {
-        SignatureKind::Header(_) => true,
+        SignatureKind::HeaderV4(_) => true,
         // Unsigned chunks would bypass a payload signature, but an anonymous request has none, so
         // it may use them.
         SignatureKind::Anonymous => framing == Framing::UnsignedChunks,
@@ -318,20 +318,26 @@ fn parse_framing(headers: &HeaderMap) -> Result<(Framing, Option<[u8; 32]>), Rej
 #[cfg(test)]
 mod tests {
     use super::super::signature::SigV2;
-    use super::super::test_requests::{authorization, parts, rejection_code, rules};
+    use super::super::test_requests::{
+        parts, rejection_code, request_rules, v4_authorization_header,
+    };
     use super::*;
 
     #[test]
     fn body_length_is_required_and_bounded() {
-        let authorization_header =
-            authorization("host;x-amz-content-sha256;x-amz-decoded-content-length;x-amz-trailer");
+        let authorization_header = v4_authorization_header(
+            "host;x-amz-content-sha256;x-amz-decoded-content-length;x-amz-trailer",
+        );
         let admit_put = |headers: &[(&str, &str)]| {
             let all_headers: Vec<_> = [("authorization", authorization_header.as_str())]
                 .into_iter()
                 .chain(headers.iter().copied())
                 .collect();
-            admit(&mut parts("PUT", "/b/k", &all_headers), &rules(SigV2::Off))
-                .map_err(|error| error.code().to_owned())
+            admit(
+                &mut parts("PUT", "/b/k", &all_headers),
+                &request_rules(SigV2::Off),
+            )
+            .map_err(|error| error.code().to_owned())
         };
         assert_eq!(
             admit_put(&[("x-amz-content-sha256", "UNSIGNED-PAYLOAD")]).unwrap_err(),
@@ -400,7 +406,7 @@ mod tests {
     #[test]
     fn anonymous_requests_are_limited_to_object_operations() {
         let is_admitted = |method: &str, uri: &str, headers: &[(&str, &str)]| {
-            admit(&mut parts(method, uri, headers), &rules(SigV2::Off)).is_ok()
+            admit(&mut parts(method, uri, headers), &request_rules(SigV2::Off)).is_ok()
         };
         assert!(
             is_admitted("GET", "/bucket?list-type=2", &[])
@@ -443,7 +449,7 @@ mod tests {
 
     #[test]
     fn object_payloads_are_distinguished_from_other_bodies() {
-        let authorization_header = authorization("host;x-amz-copy-source");
+        let authorization_header = v4_authorization_header("host;x-amz-copy-source");
         let is_object_payload = |method: &str, uri: &str, headers: &[(&str, &str)]| {
             let all_headers: Vec<_> = [
                 ("authorization", authorization_header.as_str()),
@@ -452,10 +458,13 @@ mod tests {
             .into_iter()
             .chain(headers.iter().copied())
             .collect();
-            admit(&mut parts(method, uri, &all_headers), &rules(SigV2::Off))
-                .unwrap()
-                .payload
-                .is_some()
+            admit(
+                &mut parts(method, uri, &all_headers),
+                &request_rules(SigV2::Off),
+            )
+            .unwrap()
+            .payload
+            .is_some()
         };
         assert!(is_object_payload("PUT", "/bucket/key", &[]));
         assert!(is_object_payload(

@@ -59,7 +59,7 @@ pub fn merge_query_headers(
 /// same name has a different value.
 pub fn merge_amz_parameters(headers: &mut HeaderMap, query: &Query) -> Result<(), Rejection> {
     for (name, value) in query.pairs().filter(|(name, value)| {
-        is_hoisted_header(name) && !is_ignorable_empty_parameter(name, value)
+        is_hoisted_amz_header(name) && !is_ignorable_empty_parameter(name, value)
     }) {
         match joined_values(headers, name).filter(|header_value| !header_value.is_empty()) {
             None => insert_header(headers, name, value)?,
@@ -80,7 +80,7 @@ fn has_amz_prefix(name: &str) -> bool {
         .is_some_and(|prefix| prefix.eq_ignore_ascii_case("x-amz-"))
 }
 
-fn is_hoisted_header(name: &str) -> bool {
+fn is_hoisted_amz_header(name: &str) -> bool {
     if !has_amz_prefix(name) {
         return false;
     }
@@ -99,7 +99,7 @@ fn is_hoisted_header(name: &str) -> bool {
 /// Whether to ignore a parameter because its value is empty. If it were not ignored, the empty
 /// value could conflict with a header of the same name.
 fn is_ignorable_empty_parameter(name: &str, value: &str) -> bool {
-    value.is_empty() && !super::normalize::keeps_empty_value(&name.to_ascii_lowercase())
+    value.is_empty() && !super::normalize::is_significant_when_empty(&name.to_ascii_lowercase())
 }
 
 /// Copies the parameters whose lower-case name matches `predicate`, unless the request already has

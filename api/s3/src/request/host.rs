@@ -141,7 +141,7 @@ fn may_have_bucket_prefix(host: &str) -> bool {
 /// for example, when a host outside the domain starts with the name of a bucket that does not
 /// exist. A sync client would mistake the ListBuckets response for an empty bucket, and delete its
 /// own copies of the objects.
-pub fn check_list_buckets(
+pub fn reject_misparsed_list_objects(
     operation: &str,
     headers: &HeaderMap,
     uri: &Uri,
@@ -164,7 +164,7 @@ pub fn check_list_buckets(
 /// Rejects the creation of a bucket whose name is a prefix of the request's own host, unless the
 /// host is within the domain. With such a bucket, all later requests to that host would be rejected
 /// as misaddressed ([`MisaddressedRequestHandler`]).
-pub fn check_host_conflict(
+pub fn check_bucket_name_against_host(
     bucket: &BucketName,
     headers: &HeaderMap,
     domain: Option<&str>,
@@ -191,12 +191,12 @@ pub fn check_host_conflict(
 }
 
 /// A host name split into a leading bucket name and the rest.
-struct HostBucket {
+struct BucketPrefixedHost {
     bucket: BucketName,
     parent_domain: String,
 }
 
-impl HostBucket {
+impl BucketPrefixedHost {
     /// Finds an existing bucket whose name prefixes `host`, if the host is outside the domain.
     /// Bucket names may contain dots.
     fn find(host: &str, domain: Option<&str>, config: &Config) -> Option<Self> {
@@ -236,11 +236,11 @@ impl HostBucket {
 /// The signature is verified first, so that a bad signature gets the usual error. For that check
 /// the bucket is taken from the host, as the client intended.
 pub struct MisaddressedRequestHandler {
-    bucket_resolver: BucketResolver,
+    bucket_resolver: MisaddressedHostResolver,
     config_refresher: ConfigRefresher,
     /// A separate s3s service that verifies a misaddressed request's signature and then rejects the
     /// request.
-    pub service: S3Service,
+    pub rejecting_service: S3Service,
 }
 
 impl MisaddressedRequestHandler {
@@ -251,7 +251,7 @@ impl MisaddressedRequestHandler {
         mut builder: S3ServiceBuilder,
     ) -> Self {
         let config_refresher = ConfigRefresher::new(backend.clone());
-        let bucket_resolver = BucketResolver {
+        let bucket_resolver = MisaddressedHostResolver {
             backend,
             domain: domain.cloned(),
         };
@@ -260,7 +260,7 @@ impl MisaddressedRequestHandler {
         Self {
             bucket_resolver,
             config_refresher,
-            service: builder.build(),
+            rejecting_service: builder.build(),
         }
     }
 
@@ -284,7 +284,8 @@ impl MisaddressedRequestHandler {
         // Refresh the configuration before rejecting a request, in case its cached bucket was
         // deleted. Also refresh if path-style parsing would list, create or delete buckets, in case
         // the host names a new bucket that is not cached yet.
-        if self.bucket_resolver.resolve(host).is_none() && !is_bucket_level_request(parts) {
+        if self.bucket_resolver.resolve(host).is_none() && !lists_creates_or_deletes_buckets(parts)
+        {
             return Ok(None);
         }
         self.config_refresher.refresh().await?;
@@ -309,26 +310,26 @@ fn is_delete_bucket(parts: &Parts, bucket: &BucketName) -> bool {
 }
 
 /// Returns whether the request, read as path-style, lists, creates or deletes buckets.
-fn is_bucket_level_request(parts: &Parts) -> bool {
+fn lists_creates_or_deletes_buckets(parts: &Parts) -> bool {
     let path = parts.uri.path().trim_matches('/');
     path.is_empty() || (!path.contains('/') && matches!(parts.method, Method::PUT | Method::DELETE))
 }
 
 /// Matches hosts outside the configured domain against existing buckets.
 #[derive(Clone)]
-struct BucketResolver {
+struct MisaddressedHostResolver {
     backend: Arc<dyn Backend>,
     domain: Option<String>,
 }
 
-impl BucketResolver {
-    fn resolve(&self, host: &str) -> Option<HostBucket> {
-        HostBucket::find(host, self.domain.as_deref(), &self.backend.config())
+impl MisaddressedHostResolver {
+    fn resolve(&self, host: &str) -> Option<BucketPrefixedHost> {
+        BucketPrefixedHost::find(host, self.domain.as_deref(), &self.backend.config())
     }
 }
 
 /// Reports the bucket named in the host to s3s, because SigV2 signatures cover the bucket name.
-impl S3Host for BucketResolver {
+impl S3Host for MisaddressedHostResolver {
     fn parse_host_header<'a>(&'a self, host: &'a str) -> S3Result<VirtualHost<'a>> {
         let virtual_host = VirtualHost::new(host);
         Ok(match self.resolve(host) {
@@ -340,7 +341,7 @@ impl S3Host for BucketResolver {
 
 /// A route that matches and rejects every request.
 #[async_trait::async_trait]
-impl S3Route for BucketResolver {
+impl S3Route for MisaddressedHostResolver {
     fn is_match(&self, _: &Method, _: &Uri, _: &HeaderMap, _: &mut Extensions) -> bool {
         true
     }
@@ -440,7 +441,7 @@ mod tests {
             config.buckets.insert(bucket_name, bucket);
         }
         let find = |host, domain| {
-            HostBucket::find(host, domain, &config)
+            BucketPrefixedHost::find(host, domain, &config)
                 .map(|host_bucket| (host_bucket.bucket.to_string(), host_bucket.parent_domain))
         };
         let expected_match = || Some(("photos".to_owned(), "store.lan".to_owned()));
@@ -464,7 +465,8 @@ mod tests {
         }
         config.buckets.remove(&BucketName::new("photos").unwrap());
         let find = |host| {
-            HostBucket::find(host, None, &config).map(|host_bucket| host_bucket.bucket.to_string())
+            BucketPrefixedHost::find(host, None, &config)
+                .map(|host_bucket| host_bucket.bucket.to_string())
         };
         assert_eq!(
             find("photos.2026.store.lan").as_deref(),

@@ -48,7 +48,7 @@ pub fn attach_session(parts: &mut Parts, backend: &dyn Backend) -> Result<(), Re
     let Some(token) = token else {
         return match access_key {
             Some(access_key)
-                if sessions::is_session_key(&access_key)
+                if sessions::is_session_access_key(&access_key)
                     && !backend.config().users.contains_key(&access_key) =>
             {
                 let message = "The AWS Access Key Id you provided does not exist in our records.";

@@ -68,7 +68,7 @@ pub struct RequestRules {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SignatureKind {
     /// `Authorization: AWS4-HMAC-SHA256 …`.
-    Header(AuthorizationV4),
+    HeaderV4(AuthorizationV4),
     /// `X-Amz-Signature` in the query.
     PresignedV4,
     /// `Signature` in the query.
@@ -185,7 +185,7 @@ pub fn signature_kind(
                 "header",
             )?;
             check_required_headers_signed(&parts.headers, &authorization_v4.signed_headers)?;
-            Ok(SignatureKind::Header(authorization_v4))
+            Ok(SignatureKind::HeaderV4(authorization_v4))
         }
         None if is_presigned_v4 => check_presigned_v4(parts, query, rules),
         None if is_presigned_v2 => {
@@ -238,7 +238,7 @@ fn is_region_discovery(parts: &Parts, query: &Query) -> bool {
 }
 
 /// Rejects an `X-Amz-Expires` that is out of range. s3s checks whether the URL has expired.
-fn check_expiry(query: &Query) -> Result<(), Rejection> {
+fn check_expires_range(query: &Query) -> Result<(), Rejection> {
     let invalid_parameter_error = |message: &'static str| {
         errors::rejection(S3ErrorCode::AuthorizationQueryParametersError, message)
     };
@@ -281,7 +281,7 @@ fn check_presigned_v4(
         error_code,
         "query parameters",
     )?;
-    check_expiry(query)?;
+    check_expires_range(query)?;
     check_required_headers_signed(&parts.headers, &signed_headers)?;
     Ok(SignatureKind::PresignedV4)
 }
@@ -330,7 +330,7 @@ fn check_clock_skew(headers: &HeaderMap, now: OffsetDateTime) -> Result<(), Reje
 /// If a SigV4 request has no `x-amz-date`, copies `Date` there, because s3s looks only there. This
 /// is safe because SigV4 signs the date, whichever header carries it.
 pub fn copy_date_header(headers: &mut HeaderMap, signature: &SignatureKind) {
-    if !matches!(signature, SignatureKind::Header(_)) || headers.contains_key(AMZ_DATE_HEADER) {
+    if !matches!(signature, SignatureKind::HeaderV4(_)) || headers.contains_key(AMZ_DATE_HEADER) {
         return;
     }
     let date = headers
@@ -472,8 +472,8 @@ fn is_form(parts: &Parts, query: &Query) -> Result<bool, Rejection> {
         return Ok(false);
     }
     // s3s ignores a media type's `+suffix`, so it would take `multipart/form-data+xml` for a form.
-    let looks_like_form = media_type.split('+').next() == Some("multipart/form-data");
-    if query.has("uploads") && !looks_like_form {
+    let is_form_for_s3s = media_type.split('+').next() == Some("multipart/form-data");
+    if query.has("uploads") && !is_form_for_s3s {
         return Ok(false);
     }
     if media_type != "multipart/form-data" {
@@ -486,14 +486,16 @@ fn is_form(parts: &Parts, query: &Query) -> Result<bool, Rejection> {
 #[cfg(test)]
 mod tests {
     use super::super::guard::admit;
-    use super::super::test_requests::{authorization, parts, rejection_code, rules};
+    use super::super::test_requests::{
+        parts, rejection_code, request_rules, v4_authorization_header,
+    };
     use super::*;
 
     const EMPTY_SHA256: &str = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
 
     #[test]
     fn unsigned_amz_headers_are_rejected() {
-        let authorization_header = authorization("host;x-amz-content-sha256;x-amz-date");
+        let authorization_header = v4_authorization_header("host;x-amz-content-sha256;x-amz-date");
         let base_headers = [
             ("host", "a"),
             ("authorization", &authorization_header),
@@ -504,7 +506,7 @@ mod tests {
         assert!(
             admit(
                 &mut parts("PUT", "/b/k", &base_headers),
-                &rules(SigV2::Presigned)
+                &request_rules(SigV2::Presigned)
             )
             .is_ok()
         );
@@ -523,7 +525,7 @@ mod tests {
             assert!(
                 admit(
                     &mut parts("PUT", uri, &[("content-length", "1")]),
-                    &rules(SigV2::Off)
+                    &request_rules(SigV2::Off)
                 )
                 .is_ok()
             );
@@ -541,7 +543,7 @@ mod tests {
                         &uri.replace("=host", &format!("=host%3B{extra_header}")),
                         &[("content-length", "1"), (extra_header, "v")]
                     ),
-                    &rules(SigV2::Off)
+                    &request_rules(SigV2::Off)
                 )
                 .is_ok()
             );
@@ -550,7 +552,7 @@ mod tests {
 
     #[test]
     fn host_must_be_signed_and_region_must_match() {
-        let authorization_header = authorization("x-amz-date");
+        let authorization_header = v4_authorization_header("x-amz-date");
         assert_eq!(
             rejection_code(
                 &parts(
@@ -565,14 +567,15 @@ mod tests {
             ),
             "AccessDenied"
         );
-        let wrong_region_authorization = authorization("host").replace("us-east-1", "eu-west-1");
+        let wrong_region_authorization =
+            v4_authorization_header("host").replace("us-east-1", "eu-west-1");
         let error = admit(
             &mut parts(
                 "GET",
                 "/b",
                 &[("authorization", &wrong_region_authorization)],
             ),
-            &rules(SigV2::On),
+            &request_rules(SigV2::On),
         )
         .unwrap_err();
         assert_eq!(error.code(), "AuthorizationHeaderMalformed");
@@ -581,7 +584,7 @@ mod tests {
 
     #[test]
     fn multiple_signatures_are_rejected() {
-        let v4_authorization = authorization("host");
+        let v4_authorization = v4_authorization_header("host");
         assert_eq!(
             rejection_code(
                 &parts(
@@ -638,9 +641,12 @@ mod tests {
             "InvalidRequest"
         );
         assert_eq!(
-            admit(&mut presigned_request.clone(), &rules(SigV2::Presigned))
-                .unwrap()
-                .signature,
+            admit(
+                &mut presigned_request.clone(),
+                &request_rules(SigV2::Presigned)
+            )
+            .unwrap()
+            .signature,
             SignatureKind::PresignedV2
         );
         let now = crate::response::headers::http_date(tenfour_ops::now_ms());
@@ -656,7 +662,7 @@ mod tests {
             "InvalidRequest"
         );
         assert_eq!(
-            admit(&mut request_with_date(&now), &rules(SigV2::On))
+            admit(&mut request_with_date(&now), &request_rules(SigV2::On))
                 .unwrap()
                 .signature,
             SignatureKind::HeaderV2
@@ -695,15 +701,19 @@ mod tests {
 
     #[test]
     fn date_is_accepted_in_either_header() {
-        let v4_authorization = authorization("host;date");
-        let timestamp = |headers: &[(&str, &str)]| {
+        let v4_authorization = v4_authorization_header("host;date");
+        let copied_amz_date = |headers: &[(&str, &str)]| {
             let all_headers: Vec<_> = [("authorization", v4_authorization.as_str())]
                 .into_iter()
                 .chain(headers.iter().copied())
                 .collect();
             let mut parts = parts("GET", "/b/k", &all_headers);
-            let signature =
-                signature_kind(&parts, &Query::parse(None).unwrap(), &rules(SigV2::Off)).unwrap();
+            let signature = signature_kind(
+                &parts,
+                &Query::parse(None).unwrap(),
+                &request_rules(SigV2::Off),
+            )
+            .unwrap();
             copy_date_header(&mut parts.headers, &signature);
             parts
                 .headers
@@ -716,20 +726,20 @@ mod tests {
             "19941106T084937Z",
         ] {
             assert_eq!(
-                timestamp(&[("date", date)]).as_deref(),
+                copied_amz_date(&[("date", date)]).as_deref(),
                 Some("19941106T084937Z"),
                 "{date}"
             );
         }
         for date in ["yesterday", "Fri, 31 Dec 9999 23:59:59 -0100"] {
-            assert_eq!(timestamp(&[("date", date)]), None, "{date}");
+            assert_eq!(copied_amz_date(&[("date", date)]), None, "{date}");
         }
-        assert_eq!(timestamp(&[]), None);
+        assert_eq!(copied_amz_date(&[]), None);
     }
 
     #[test]
     fn form_needs_exact_content_type_and_no_other_signature() {
-        let v4_authorization = authorization("host");
+        let v4_authorization = v4_authorization_header("host");
         let post_request = |content_type: &str, uri: &str, extra_headers: &[(&str, &str)]| {
             let base_headers = [("content-type", content_type), ("content-length", "9")];
             let headers: Vec<_> = base_headers
@@ -740,7 +750,7 @@ mod tests {
         };
         let form_admission = admit(
             &mut post_request("Multipart/Form-Data; boundary=x", "/b", &[]),
-            &rules(SigV2::On),
+            &request_rules(SigV2::On),
         );
         assert_eq!(form_admission.unwrap().signature, SignatureKind::Form);
         for content_type in [
@@ -762,14 +772,14 @@ mod tests {
                     "/b/k?uploads",
                     &[("authorization", &v4_authorization)],
                 ),
-                &rules(SigV2::On),
+                &request_rules(SigV2::On),
             )
         };
         assert!(matches!(
             admit_create_upload("multipart/related; boundary=x")
                 .unwrap()
                 .signature,
-            SignatureKind::Header(_)
+            SignatureKind::HeaderV4(_)
         ));
         for content_type in [
             "multipart/form-data",
@@ -810,7 +820,7 @@ mod tests {
 
     #[test]
     fn scope_service_must_be_s3() {
-        let sts_authorization = authorization("host").replace("/s3/", "/sts/");
+        let sts_authorization = v4_authorization_header("host").replace("/s3/", "/sts/");
         let sts_request = parts("GET", "/b", &[("authorization", &sts_authorization)]);
         assert_eq!(
             rejection_code(&sts_request, SigV2::On),

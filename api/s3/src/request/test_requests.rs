@@ -5,7 +5,7 @@ use super::signature::{RequestRules, SigV2};
 use hyper::Request;
 use hyper::http::request::Parts;
 
-pub(super) fn rules(sigv2: SigV2) -> RequestRules {
+pub(super) fn request_rules(sigv2: SigV2) -> RequestRules {
     RequestRules {
         region: "us-east-1".into(),
         sigv2,
@@ -22,14 +22,14 @@ pub(super) fn parts(method: &str, uri: &str, headers: &[(&str, &str)]) -> Parts 
     request.body(()).unwrap().into_parts().0
 }
 
-pub(super) fn authorization(signed_headers: &str) -> String {
+pub(super) fn v4_authorization_header(signed_headers: &str) -> String {
     format!(
         "AWS4-HMAC-SHA256 Credential=AK/20261123/us-east-1/s3/aws4_request, SignedHeaders={signed_headers}, Signature=ab"
     )
 }
 
 pub(super) fn rejection_code(parts: &Parts, sigv2: SigV2) -> String {
-    admit(&mut parts.clone(), &rules(sigv2))
+    admit(&mut parts.clone(), &request_rules(sigv2))
         .unwrap_err()
         .code()
         .to_owned()

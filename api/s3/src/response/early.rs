@@ -81,10 +81,10 @@ mod tests {
     use tokio::sync::{Mutex, oneshot};
 
     /// A mock S3 service whose CopyObject completes when the test sends its outcome.
-    struct SlowCopy(Mutex<oneshot::Receiver<S3Result<()>>>);
+    struct SlowCopyMock(Mutex<oneshot::Receiver<S3Result<()>>>);
 
     #[async_trait::async_trait]
-    impl S3 for SlowCopy {
+    impl S3 for SlowCopyMock {
         async fn copy_object(
             &self,
             _: S3Request<CopyObjectInput>,
@@ -100,7 +100,7 @@ mod tests {
 
     async fn run_copy(max_wait: Duration, outcome: S3Result<()>) -> (u16, String) {
         let (sender, receiver) = oneshot::channel();
-        let service = S3ServiceBuilder::new(SlowCopy(Mutex::new(receiver))).build();
+        let service = S3ServiceBuilder::new(SlowCopyMock(Mutex::new(receiver))).build();
         let request = Request::put("/bucket/key").header("x-amz-copy-source", "/bucket/other");
         let request = request.body(Body::empty()).unwrap();
         let response_future = respond_to_copy(max_wait, async move { service.call(request).await });

@@ -26,7 +26,7 @@ const DEFAULT_MESSAGES: [(&str, &str); 2] = [
 ];
 
 /// The request details that an error response echoes.
-pub struct RequestSummary<'a> {
+pub struct RequestErrorContext<'a> {
     id: &'a str,
     uri: Uri,
     host: Option<HeaderValue>,
@@ -34,7 +34,7 @@ pub struct RequestSummary<'a> {
     is_copy: bool,
 }
 
-impl<'a> RequestSummary<'a> {
+impl<'a> RequestErrorContext<'a> {
     /// Captures the request without parsing it, since most requests succeed and never need these
     /// details.
     pub fn new(parts: &Parts, request_id: &'a str, domain: Option<&'a str>) -> Self {
@@ -48,7 +48,7 @@ impl<'a> RequestSummary<'a> {
         }
     }
 
-    fn fields(&self, code: &str) -> Vec<(&'static str, Option<String>)> {
+    fn error_fields(&self, code: &str) -> Vec<(&'static str, Option<String>)> {
         let headers: HeaderMap = self.host.iter().map(|host| (HOST, host.clone())).collect();
         // For a copy request, a NoSuch* error may refer to the source object, whereas the path
         // names the destination. Omit the bucket and key from such an error.
@@ -75,7 +75,7 @@ impl<'a> RequestSummary<'a> {
 }
 
 /// Adds the request's details to the XML body of an S3 error response.
-pub fn add_error_details(response: &mut HttpResponse, request: &RequestSummary<'_>) {
+pub fn add_error_details(response: &mut HttpResponse, request: &RequestErrorContext<'_>) {
     if !response.status().is_client_error() && !response.status().is_server_error() {
         return;
     }
@@ -113,7 +113,7 @@ pub fn add_error_details(response: &mut HttpResponse, request: &RequestSummary<'
         .into_iter()
         .map(|(name, value)| (name, value.map(str::to_owned)));
     let mut xml = body_without_end_tag.to_owned();
-    for (name, value) in extra_fields.chain(request.fields(code)) {
+    for (name, value) in extra_fields.chain(request.error_fields(code)) {
         if let Some(value) = value.as_deref().and_then(if_valid_in_xml) {
             xml.push_str(&format!("<{name}>{}</{name}>", minimal_escape(value)));
         }

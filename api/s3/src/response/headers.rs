@@ -5,7 +5,7 @@ use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};
 use tenfour_kms::CustomerKey;
 use tenfour_ops::attributes;
-use tenfour_ops::checksum::header as checksum_header;
+use tenfour_ops::checksum::header as checksum_header_name;
 pub use tenfour_ops::dates::{datetime_from_ms, http_date};
 use tenfour_ops::encoded_words;
 use tenfour_ops::encryption::response_headers;
@@ -32,14 +32,14 @@ pub fn transport_headers(transports: Transports) -> HeaderMap {
 }
 
 /// Returns the value of [`TRANSPORT_HEADER`] for a body that bypassed HTTP, such as `http+verbs` or
-/// `http+verbs; fabric=shm`. `front_end` is the part before the semicolon.
-pub fn transport_value_for_front_end(
-    front_end: &'static str,
+/// `http+verbs; fabric=shm`. `client_protocol` is the part before the semicolon.
+pub fn transport_value_for_protocol(
+    client_protocol: &'static str,
     transports: Transports,
 ) -> HeaderValue {
-    let text = (!transports.is_empty()).then(|| format!("{front_end}; fabric={transports}"));
+    let text = (!transports.is_empty()).then(|| format!("{client_protocol}; fabric={transports}"));
     let value = text.and_then(|text| HeaderValue::from_str(&text).ok());
-    value.unwrap_or(HeaderValue::from_static(front_end))
+    value.unwrap_or(HeaderValue::from_static(client_protocol))
 }
 
 /// Returns the value of [`TRANSPORT_HEADER`], or `None` if no shards were transferred.
@@ -54,7 +54,7 @@ pub fn transport_value(transports: Transports) -> Option<HeaderValue> {
 pub struct PartialContent;
 
 /// The inputs for the response headers of a GET or HEAD.
-pub struct ObjectResponse<'a> {
+pub struct ObjectHeaderInputs<'a> {
     pub manifest: &'a Manifest,
     pub attributes: &'a Attributes,
     /// The version id, in a versioned bucket.
@@ -71,7 +71,7 @@ pub struct ObjectResponse<'a> {
     pub customer_key: Option<&'a CustomerKey>,
 }
 
-impl ObjectResponse<'_> {
+impl ObjectHeaderInputs<'_> {
     pub fn headers(&self) -> HeaderMap {
         let manifest = self.manifest;
         let is_overridden = |name: &str| {
@@ -142,7 +142,10 @@ impl ObjectResponse<'_> {
         }
         if self.include_checksums && (start, end) == (0, manifest.size) {
             for checksum in &manifest.checksums {
-                set_header(checksum_header(checksum.kind), &to_header_value(checksum));
+                set_header(
+                    checksum_header_name(checksum.kind),
+                    &to_header_value(checksum),
+                );
                 set_header(
                     "x-amz-checksum-type",
                     if checksum.parts.is_some() {
@@ -193,7 +196,7 @@ mod tests {
             ..Attributes::default()
         };
         let (attributes, version_id) = (&attributes, Some(VersionId::new(1, 2)));
-        let base_response = ObjectResponse {
+        let base_response = ObjectHeaderInputs {
             manifest: &manifest,
             attributes,
             version_id,
@@ -220,7 +223,7 @@ mod tests {
             ),
             (&"1".parse().unwrap(), &"ON".parse().unwrap())
         );
-        let ranged_response = ObjectResponse {
+        let ranged_response = ObjectHeaderInputs {
             range: Some((2, 5)),
             overrides: &[("cache-control", "a".into())],
             ..base_response

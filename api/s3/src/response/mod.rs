@@ -7,13 +7,13 @@ pub(crate) mod headers;
 pub(crate) mod posted;
 pub mod xml;
 
-pub use explain::RequestSummary;
+pub use explain::RequestErrorContext;
 use headers::PartialContent;
 use hyper::StatusCode;
 use s3s::{Body, HttpResponse};
 
 /// Adjusts a response from s3s to match S3.
-pub fn postprocess(response: &mut HttpResponse, request: &RequestSummary<'_>) {
+pub fn postprocess(response: &mut HttpResponse, request: &RequestErrorContext<'_>) {
     posted::apply_success_action(response);
     explain::add_error_details(response, request);
     xml::postprocess_xml(response);

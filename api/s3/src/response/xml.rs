@@ -19,7 +19,7 @@ fn is_xml_char(character: char) -> bool {
 }
 
 /// Returns whether a parser would alter or reject the raw character.
-fn needs_reference(character: char) -> bool {
+fn needs_character_reference(character: char) -> bool {
     !is_xml_char(character)
         || character == '\u{2028}'
         || character.is_control() && !"\t\n".contains(character)
@@ -44,19 +44,19 @@ fn is_plain_ascii(xml: &[u8]) -> bool {
 
 /// Writes the characters that parsers would alter or reject as numeric character references, such
 /// as `&#xD;`.
-pub fn escape_references(xml: Bytes) -> Bytes {
+pub fn escape_unsafe_characters(xml: Bytes) -> Bytes {
     if is_plain_ascii(&xml) {
         return xml;
     }
     let Ok(text) = std::str::from_utf8(&xml) else {
         return xml;
     };
-    if !text.contains(needs_reference) {
+    if !text.contains(needs_character_reference) {
         return xml;
     }
     let mut escaped_text = String::with_capacity(text.len() + 64);
     for character in text.chars() {
-        if needs_reference(character) {
+        if needs_character_reference(character) {
             escaped_text.push_str(&format!("&#x{:X};", u32::from(character)));
         } else {
             escaped_text.push(character);
@@ -77,14 +77,14 @@ pub fn postprocess_xml(response: &mut HttpResponse) {
     }
     if response.extensions().get::<EarlyResponse>().is_some() {
         let body = std::mem::replace(response.body_mut(), Body::empty());
-        let body = body.map_frame(|frame| frame.map_data(escape_references));
+        let body = body.map_frame(|frame| frame.map_data(escape_unsafe_characters));
         *response.body_mut() = Body::http_body_unsync(body);
         return;
     }
     let Some(original_body) = response.body().bytes() else {
         return;
     };
-    let mut output = escape_references(original_body.clone());
+    let mut output = escape_unsafe_characters(original_body.clone());
     if response.extensions().get::<UnquotedETag>().is_some() {
         output = unquote_etag(output);
     }
@@ -222,7 +222,8 @@ mod tests {
 
     #[test]
     fn unsafe_characters_become_references() {
-        let escape = |text: &'static str| escape_references(Bytes::from_static(text.as_bytes()));
+        let escape =
+            |text: &'static str| escape_unsafe_characters(Bytes::from_static(text.as_bytes()));
         let plain_xml = "<?xml version=\"1.0\"?>\n<Key>a\tb &amp; ä 日 😀\u{fffd}</Key>";
         assert_eq!(escape(plain_xml), plain_xml);
         assert_eq!(

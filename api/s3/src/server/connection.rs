@@ -11,7 +11,7 @@ use super::header_case;
 use super::listen_socket::{ACCEPT_RETRY_DELAY, ListenSocket, ServeError};
 use super::request_log::Peer;
 use super::socket::{Socket, linger, tls_session};
-use super::tls::maybe_tls;
+use super::tls::handshake_if_tls;
 use crate::HttpConfig;
 use crate::routes::RouteProvider;
 use futures::future::BoxFuture;
@@ -56,7 +56,7 @@ const REPEAT_SHORTAGE_THRESHOLD: Duration = Duration::from_millis(200);
 pub struct Server {
     socket: ListenSocket,
     handler: Arc<Handler>,
-    shortage: Shortage,
+    connection_shortage: Shortage,
     config: HttpConfig,
 }
 
@@ -106,7 +106,7 @@ impl Server {
         Ok(Self {
             socket,
             handler,
-            shortage: Shortage::default(),
+            connection_shortage: Shortage::default(),
             config,
         })
     }
@@ -120,7 +120,7 @@ impl Server {
     /// Returns the shortage signal, which is active while a new connection has waited too long at
     /// the connection limit.
     pub fn shortage(&self) -> Shortage {
-        self.shortage.clone()
+        self.connection_shortage.clone()
     }
 
     pub fn local_addr(&self) -> SocketAddr {
@@ -159,7 +159,7 @@ impl Server {
         _server_stopped_tx: oneshot::Sender<()>,
     ) {
         let limiter = ConnectionLimiter::new(self.config.max_connections);
-        let (mut regular_connections, mut draining_connections) =
+        let (mut regular_connections, mut late_connections) =
             (ConnectionSet::new(true), ConnectionSet::new(false));
         self.accept(&limiter, &mut regular_connections, shutdown)
             .await;
@@ -167,13 +167,13 @@ impl Server {
         let deadline = Instant::now() + shutdown_timeout;
         let drain_regular =
             timeout_at(deadline - shutdown_timeout / 4, regular_connections.drain());
-        self.accept(&limiter, &mut draining_connections, async {
+        self.accept(&limiter, &mut late_connections, async {
             drop(drain_regular.await);
         })
         .await;
         drop(self.socket);
         let drain_all =
-            async { tokio::join!(regular_connections.drain(), draining_connections.drain()) };
+            async { tokio::join!(regular_connections.drain(), late_connections.drain()) };
         if timeout_at(deadline, drain_all).await.is_err() {
             warn!("shutdown timed out; aborting the requests still in progress");
         }
@@ -189,7 +189,7 @@ impl Server {
         let Self {
             socket: ListenSocket { listener, tls, .. },
             handler,
-            shortage,
+            connection_shortage: shortage,
             ..
         } = self;
         let mut shortage_threshold = SHORTAGE_THRESHOLD.scaled();
@@ -228,7 +228,7 @@ impl Server {
                             let handshake = tokio::select! {
                                 // Prefer serving a request that has already arrived over stopping.
                                 biased;
-                                handshake = maybe_tls(stream, tls) => handshake,
+                                handshake = handshake_if_tls(stream, tls) => handshake,
                                 _ = stop_receiver.wait_for(|&stop| stop) => return,
                                 () = permit.evicted() => return,
                             };
@@ -236,7 +236,7 @@ impl Server {
                                 Ok(stream) => {
                                     let peer = Arc::new(Peer::new(peer, tls_session(&stream)));
                                     let socket = Socket::new(stream, shortage);
-                                    serve(socket, peer, permit, handler, keep_alive, stop_receiver).await;
+                                    run_connection(socket, peer, permit, handler, keep_alive, stop_receiver).await;
                                 }
                                 Err(error) => debug!(%peer, %error, "failed to establish an S3 connection"),
                             }
@@ -253,7 +253,7 @@ impl Server {
     }
 }
 
-async fn serve(
+async fn run_connection(
     socket: Socket,
     peer: Arc<Peer>,
     permit: Arc<ConnectionPermit>,
@@ -263,7 +263,7 @@ async fn serve(
 ) {
     let (service_permit, service_peer) = (permit.clone(), peer.clone());
     let peer_address = peer.address;
-    let header_case_map = header_case::extensions().await;
+    let header_case_map = header_case::header_case_extensions().await;
     let service = service_fn(move |request: Request<Incoming>| {
         let (handler, progress, active_request) = (
             handler.clone(),

@@ -3,7 +3,7 @@
 //! sending a request.
 
 use super::tracker::RequestTracker;
-use crate::body::idle::{IdleConnections, IdleKey, IdleSenders};
+use crate::body::idle::{IdleConnections, IdleKey, StalledUploaders};
 use crate::body::progress::BodyProgress;
 use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
@@ -23,14 +23,14 @@ const EVICTION_INTERVAL: Duration = Duration::from_millis(100);
 const FIRST_REQUEST_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// A client may stall mid-request for this long without being evicted, to allow for packet loss and
 /// retransmission.
-const IDLE_SENDER_GRACE_PERIOD: Duration = Duration::from_secs(5);
+const STALLED_SENDER_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Limits a server's concurrent connections.
 pub struct ConnectionLimiter {
     semaphore: Arc<Semaphore>,
     /// Connections with no request in progress.
     idle_connections: Mutex<IdleConnections>,
-    idle_senders: Arc<IdleSenders>,
+    stalled_senders: Arc<StalledUploaders>,
     first_request_grace: Duration,
 }
 
@@ -40,7 +40,7 @@ pub struct ConnectionPermit {
     eviction_signal: Arc<Notify>,
     /// The connection's key in `idle_connections`, while it is idle.
     idle_key: Mutex<Option<IdleKey>>,
-    _permit: OwnedSemaphorePermit,
+    _semaphore_permit: OwnedSemaphorePermit,
 }
 
 /// Marks a connection as busy until dropped.
@@ -62,7 +62,7 @@ impl ConnectionLimiter {
         Arc::new(Self {
             semaphore,
             idle_connections: Mutex::default(),
-            idle_senders: Arc::new(IdleSenders::new(IDLE_SENDER_GRACE_PERIOD.scaled())),
+            stalled_senders: Arc::new(StalledUploaders::new(STALLED_SENDER_GRACE_PERIOD.scaled())),
             first_request_grace: FIRST_REQUEST_GRACE_PERIOD.scaled(),
         })
     }
@@ -74,7 +74,7 @@ impl ConnectionLimiter {
         let mut limiter = Self::new(max_connections);
         if let Some(limiter) = Arc::get_mut(&mut limiter) {
             limiter.first_request_grace = Duration::ZERO;
-            limiter.idle_senders = Arc::new(IdleSenders::new(Duration::ZERO));
+            limiter.stalled_senders = Arc::new(StalledUploaders::new(Duration::ZERO));
         }
         limiter
     }
@@ -87,7 +87,7 @@ impl ConnectionLimiter {
             }
             let longest_idle = self.idle_connections.lock().pop_longest_idle();
             if let Some(eviction_signal) =
-                longest_idle.or_else(|| self.idle_senders.pop_longest_idle())
+                longest_idle.or_else(|| self.stalled_senders.pop_longest_idle())
             {
                 eviction_signal.notify_one();
             }
@@ -102,7 +102,7 @@ impl ConnectionLimiter {
             limiter,
             eviction_signal,
             idle_key: Mutex::default(),
-            _permit: semaphore_permit,
+            _semaphore_permit: semaphore_permit,
         });
         permit.mark_idle(Instant::now() + self.first_request_grace);
         permit
@@ -117,7 +117,7 @@ impl ConnectionPermit {
 
     /// Creates a progress tracker for a request body on this connection.
     pub fn body_progress(&self) -> BodyProgress {
-        BodyProgress::new(self.limiter.idle_senders.clone())
+        BodyProgress::new(self.limiter.stalled_senders.clone())
     }
 
     /// Marks the connection as busy.
@@ -126,12 +126,12 @@ impl ConnectionPermit {
         ActiveRequest(self.clone())
     }
 
-    fn mark_idle(&self, idle_since: Instant) {
+    fn mark_idle(&self, evictable_from: Instant) {
         let idle_key = self
             .limiter
             .idle_connections
             .lock()
-            .insert(idle_since, self.eviction_signal.clone());
+            .insert(evictable_from, self.eviction_signal.clone());
         *self.idle_key.lock() = Some(idle_key);
     }
 
@@ -204,7 +204,10 @@ mod tests {
         poll!(pin!(permit.evicted())).is_ready()
     }
 
-    fn limiter(max_connections: usize, first_request_grace: Duration) -> Arc<ConnectionLimiter> {
+    fn limiter_with_grace(
+        max_connections: usize,
+        first_request_grace: Duration,
+    ) -> Arc<ConnectionLimiter> {
         let mut limiter = ConnectionLimiter::new(max_connections);
         Arc::get_mut(&mut limiter).unwrap().first_request_grace = first_request_grace;
         limiter
@@ -212,7 +215,7 @@ mod tests {
 
     #[tokio::test]
     async fn new_connection_has_grace_period() {
-        let limiter = limiter(1, Duration::from_secs(3600));
+        let limiter = limiter_with_grace(1, Duration::from_secs(3600));
         let permit = limiter.acquire().await;
         assert!(poll!(pin!(limiter.acquire())).is_pending());
         assert!(!is_evicted(&permit).await);
@@ -223,7 +226,7 @@ mod tests {
 
     #[tokio::test]
     async fn longest_idle_connection_is_evicted_and_busy_ones_are_not() {
-        let limiter = limiter(3, Duration::ZERO);
+        let limiter = limiter_with_grace(3, Duration::ZERO);
         let (first_permit, second_permit, third_permit) = (
             limiter.acquire().await,
             limiter.acquire().await,

@@ -3,7 +3,7 @@
 
 use super::library::{self, VerifyOnlyRoute, service_builder};
 use super::proxies::TrustedProxies;
-use super::readiness::{HEALTH_PATH, READY_PATH, not_ready_response, ready_response};
+use super::readiness::{HEALTH_PATH, READY_PATH, not_ready_response, ok_response};
 use super::request_log::{Peer, RequestLogs};
 use super::tracker::{RequestTracker, Telemetry};
 use crate::HttpConfig;
@@ -22,11 +22,11 @@ use crate::request::normalize::{self, NormalizingRoute, document};
 use crate::request::signature::{self, AuthorizationV4, RequestRules, SignatureKind};
 use crate::request::{form, form_signature, session};
 use crate::response::headers::TRANSPORT_HEADER;
-use crate::response::{self, RequestSummary, early};
+use crate::response::{self, RequestErrorContext, early};
 use crate::routes::{ApiRoutes, ConsoleRoutes, RouteProvider};
 use crate::service::Operations;
 use crate::service::bundle::{self, BundleRoute};
-use crate::service::rdma_control::{AnyBucketName, ControlRoute};
+use crate::service::rdma_control::{AnyBucketName, RdmaControlRoute};
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{CONNECTION, EXPECT, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
@@ -59,7 +59,7 @@ const ANONYMOUS_BODY_BUDGET_BYTES: u64 = 8 << 20;
 /// once. Beyond that number, the client that has been stalled longest is evicted.
 const FORM_CONNECTIONS_DIVISOR: usize = 8;
 /// Memory budget for the bodies of signed requests, except object data.
-const BODY_BUDGET_BYTES: u64 = 32 << 20;
+const SIGNED_BODY_BUDGET_BYTES: u64 = 32 << 20;
 
 /// Timeout for storing the remaining bucket access logs at shutdown.
 const FINAL_LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -70,28 +70,28 @@ const SERVER_HEADER: HeaderName = HeaderName::from_static("server");
 
 /// The HTTP request handler.
 pub struct Handler {
-    service: S3Service,
+    s3_service: S3Service,
     /// Serves S3-over-RDMA control requests.
-    control_service: S3Service,
+    rdma_control_service: S3Service,
     /// Serves `POST ?bundle`, which reads many objects in one request.
     bundle_service: S3Service,
     /// Verifies a request's signature without running the operation.
     verify_service: S3Service,
     /// Rejects virtual-hosted-style requests to hosts outside the configured domain.
     misaddressed_handler: MisaddressedRequestHandler,
-    secret_keys: SecretKeyProvider,
-    api: Box<dyn ApiRoutes>,
+    secret_key_provider: SecretKeyProvider,
+    non_s3_routes: Box<dyn ApiRoutes>,
     cors: Cors,
     /// Set if this handler serves the console's listener.
     console: Option<Box<dyn ConsoleRoutes>>,
     logs: RequestLogs,
     telemetry: Telemetry,
-    token_service: Arc<TokenService>,
+    rdma_token_service: Arc<TokenService>,
     proxies: TrustedProxies,
     rules: RequestRules,
     anonymous_body_budget: MemoryBudget,
-    form_senders: Arc<UnauthenticatedPeers>,
-    body_budget: MemoryBudget,
+    unauthenticated_form_clients: Arc<UnauthenticatedPeers>,
+    signed_body_budget: MemoryBudget,
     request_counter: AtomicU64,
     backend: Arc<dyn Backend>,
 }
@@ -123,7 +123,10 @@ impl Handler {
             MisaddressedRequestHandler::new(backend.clone(), domain, misaddressed_builder);
         let mut control_builder = service_builder(&key_usage, &operations, &limits, None);
         control_builder.set_validation(AnyBucketName);
-        control_builder.set_route(ControlRoute::new(backend.clone(), token_service.clone()));
+        control_builder.set_route(RdmaControlRoute::new(
+            backend.clone(),
+            token_service.clone(),
+        ));
         let mut bundle_builder = service_builder(&key_usage, &operations, &limits, domain);
         let request_counters = config.request_counters.clone();
         bundle_builder.set_route(BundleRoute::new(
@@ -136,31 +139,31 @@ impl Handler {
         let mut builder = service_builder(&key_usage, &operations, &limits, domain);
         builder.set_route(NormalizingRoute(inner_service));
         Ok(Self {
-            service: builder.build(),
-            control_service: control_builder.build(),
+            s3_service: builder.build(),
+            rdma_control_service: control_builder.build(),
             bundle_service: bundle_builder.build(),
             verify_service: verify_builder.build(),
             misaddressed_handler,
-            secret_keys: SecretKeyProvider::new(backend.clone()),
-            api: routes.api_routes(key_usage, config),
+            secret_key_provider: SecretKeyProvider::new(backend.clone()),
+            non_s3_routes: routes.api_routes(key_usage, config),
             cors: Cors::new(backend.clone(), rules.domain.as_ref()),
             console: routes.console_routes(config),
             logs: RequestLogs {
                 audit: config.audit.clone(),
-                buckets: config.audit.bucket_logs(),
+                bucket_logs: config.audit.new_access_log_buffer(),
             },
             telemetry: Telemetry {
-                requests: config.request_counters.clone(),
+                request_counters: config.request_counters.clone(),
                 tracer: config.tracer.clone(),
             },
-            token_service,
+            rdma_token_service: token_service,
             proxies: config.proxies.clone(),
             rules,
             anonymous_body_budget: MemoryBudget::new(ANONYMOUS_BODY_BUDGET_BYTES),
-            form_senders: UnauthenticatedPeers::new(
+            unauthenticated_form_clients: UnauthenticatedPeers::new(
                 config.max_connections / FORM_CONNECTIONS_DIVISOR,
             ),
-            body_budget: MemoryBudget::new(BODY_BUDGET_BYTES),
+            signed_body_budget: MemoryBudget::new(SIGNED_BODY_BUDGET_BYTES),
             request_counter: AtomicU64::new(rand::random()),
             backend,
         })
@@ -168,7 +171,7 @@ impl Handler {
 
     /// Returns the service that transfers bodies by RDMA.
     pub fn token_service(&self) -> &Arc<TokenService> {
-        &self.token_service
+        &self.rdma_token_service
     }
 
     /// Writes buffered access logs to their target buckets every `interval` until `shutdown`
@@ -178,7 +181,7 @@ impl Handler {
         interval: Duration,
         shutdown: impl Future<Output = ()>,
     ) {
-        let (backend, logs, region) = (&*self.backend, &self.logs.buckets, &self.rules.region);
+        let (backend, logs, region) = (&*self.backend, &self.logs.bucket_logs, &self.rules.region);
         let stop_signal = Notify::new();
         let mut log_delivery = pin!(run_delivery_loop(
             backend,
@@ -215,7 +218,7 @@ impl Handler {
                 _ => Ok(()),
             };
             let response = match readiness {
-                Ok(()) => ready_response(),
+                Ok(()) => ok_response(),
                 Err(reason) => not_ready_response(&reason.to_string()),
             };
             return Ok((response, None));
@@ -241,7 +244,7 @@ impl Handler {
         let log_record =
             self.logs
                 .start_record(&parts, &request_context, peer, &progress, config_and_domain);
-        let mut tracker = self.telemetry.track(
+        let mut tracker = self.telemetry.start_tracking(
             &parts,
             &request_context.id,
             log_record,
@@ -251,7 +254,7 @@ impl Handler {
         parts.extensions.insert(request_context);
         let method = parts.method.clone();
         let request_summary =
-            RequestSummary::new(&parts, &request_id, self.rules.domain.as_deref());
+            RequestErrorContext::new(&parts, &request_id, self.rules.domain.as_deref());
         let is_bucket_read = matches!(method, Method::GET | Method::HEAD)
             && !host::addresses_object(&parts, &self.rules)
             && host::bucket_and_path(&parts.headers, &parts.uri, self.rules.domain.as_deref())
@@ -268,7 +271,7 @@ impl Handler {
         // The rare paths, here and in the functions called below, are boxed so that they do not
         // enlarge every request's future.
         let mut response = if is_audit_log_unavailable {
-            reject(
+            rejection_response(
                 Rejection::new("ServiceUnavailable", UNAVAILABLE_MESSAGE)
                     .with_header("retry-after", "1"),
             )?
@@ -348,21 +351,25 @@ impl Handler {
         body: Incoming,
         progress: &BodyProgress,
     ) -> Result<HttpResponse, HttpError> {
-        if self.api.matches(&parts, &self.rules) {
+        if self.non_s3_routes.matches(&parts, &self.rules) {
             parts.extensions.insert(progress.clone());
-            return self.api.handle(parts, body).await.or_else(reject);
+            return self
+                .non_s3_routes
+                .handle(parts, body)
+                .await
+                .or_else(rejection_response);
         }
         if parts.method == Method::OPTIONS {
             return Box::pin(self.cors.handle_preflight(&parts))
                 .await
-                .or_else(reject);
+                .or_else(rejection_response);
         }
         match self.admit(&mut parts).await {
             Ok((admitted_request, service)) => {
                 self.forward_to_s3s(parts, body, admitted_request, service, progress)
                     .await
             }
-            Err(error) => reject(error),
+            Err(error) => rejection_response(error),
         }
     }
 
@@ -394,10 +401,10 @@ impl Handler {
             Box::pin(self.restore_signed_slash(parts)).await;
         }
         let service = match admitted_request.signature {
-            _ if misaddressed_rules.is_some() => &self.misaddressed_handler.service,
-            _ if is_rdma_control => &self.control_service,
+            _ if misaddressed_rules.is_some() => &self.misaddressed_handler.rejecting_service,
+            _ if is_rdma_control => &self.rdma_control_service,
             _ if bundle::is_bundle_request(parts, rules) => &self.bundle_service,
-            _ => &self.service,
+            _ => &self.s3_service,
         };
         Ok((admitted_request, service))
     }
@@ -433,13 +440,13 @@ impl Handler {
         body: Incoming,
         progress: &BodyProgress,
     ) -> Result<Request<Body>, Rejection> {
-        let sender = self.form_senders.admit();
-        let upload = sender
-            .unless_evicted(form::receive(body, progress, &sender))
+        let unauthenticated_peer = self.unauthenticated_form_clients.admit();
+        let upload = unauthenticated_peer
+            .unless_evicted(form::receive_fields(body, progress, &unauthenticated_peer))
             .await
             .ok_or_else(slow_down)??;
         let requester =
-            form_signature::verify(&upload.fields, &self.secret_keys, &self.rules).await?;
+            form_signature::verify(&upload.fields, &self.secret_key_provider, &self.rules).await?;
         if let Some(token) = upload
             .fields
             .get("x-amz-security-token")
@@ -467,7 +474,7 @@ impl Handler {
         if signature == SignatureKind::Form {
             return match Box::pin(self.receive_form(parts, body, progress)).await {
                 Ok(request) => service.call(request).await,
-                Err(rejection) => reject(rejection),
+                Err(rejection) => rejection_response(rejection),
             };
         }
         let has_xml_body =
@@ -475,7 +482,7 @@ impl Handler {
         normalize::mark_for_normalization(&mut parts, has_xml_body);
         if let Some(payload) = payload {
             let seed_signature = match signature {
-                SignatureKind::Header(AuthorizationV4 {
+                SignatureKind::HeaderV4(AuthorizationV4 {
                     scope, signature, ..
                 }) => Some(SeedSignature { scope, signature }),
                 _ => None,
@@ -493,7 +500,7 @@ impl Handler {
         let budget = if signature == SignatureKind::Anonymous {
             &self.anonymous_body_budget
         } else {
-            &self.body_budget
+            &self.signed_body_budget
         };
         let limits = BodyLimits {
             max_bytes: document::XML_BYTES_MAX,
@@ -502,7 +509,7 @@ impl Handler {
         };
         let (body, body_state) = match verified_body(&parts, body, limits, progress) {
             Ok(body_and_state) => body_and_state,
-            Err(rejection) => return reject(rejection),
+            Err(rejection) => return rejection_response(rejection),
         };
         let is_copy =
             parts.method == Method::PUT && parts.headers.contains_key("x-amz-copy-source");
@@ -517,7 +524,7 @@ impl Handler {
             service.call(request).await?
         };
         match body_state.and_then(|body_state| body_state.error().cloned()) {
-            Some(error) => reject(error),
+            Some(error) => rejection_response(error),
             None => Ok(response),
         }
     }
@@ -525,11 +532,11 @@ impl Handler {
     fn next_request_id(&self) -> String {
         // Multiplying by an odd constant is a permutation, so ids stay unique but consecutive ones
         // look unrelated.
-        let id_number = self
+        let scrambled_counter = self
             .request_counter
             .fetch_add(1, Ordering::Relaxed)
             .wrapping_mul(0x9E37_79B9_7F4A_7C15);
-        format!("{id_number:016X}")
+        format!("{scrambled_counter:016X}")
     }
 }
 
@@ -552,7 +559,8 @@ fn verified_body(
     if body.is_end_stream() {
         return Ok((Body::empty(), None));
     }
-    let expected_digests = ExpectedDigests::for_document(&parts.headers, parts.uri.query())?;
+    let expected_digests =
+        ExpectedDigests::from_document_headers(&parts.headers, parts.uri.query())?;
     let (body, body_state) = buffered::verified_body(
         body,
         limits,
@@ -563,7 +571,7 @@ fn verified_body(
     Ok((body, Some(body_state)))
 }
 
-fn reject(rejection: impl Into<Rejection>) -> Result<HttpResponse, HttpError> {
+fn rejection_response(rejection: impl Into<Rejection>) -> Result<HttpResponse, HttpError> {
     let error: S3Error = to_s3_error(rejection);
     error
         .to_http_response()

@@ -46,7 +46,7 @@ const CAPITALIZED_HEADERS: [&str; 24] = [
 ];
 
 /// Returns the response extensions that make hyper capitalize header names as S3 does.
-pub async fn extensions() -> &'static Extensions {
+pub async fn header_case_extensions() -> &'static Extensions {
     static EXTENSIONS: OnceCell<Extensions> = OnceCell::const_new();
     EXTENSIONS
         .get_or_init(|| Box::pin(build_header_case_map()))

@@ -4,8 +4,8 @@
 //! Until the gateway is ready, the liveness check succeeds, and all other requests get a 503 that
 //! says why the gateway is not ready.
 
-use super::readiness::{HEALTH_PATH, not_ready_response, ready_response};
-use super::tls::{Tls, TlsError, maybe_tls};
+use super::readiness::{HEALTH_PATH, not_ready_response, ok_response};
+use super::tls::{ReloadingTlsAcceptor, TlsError, handshake_if_tls};
 use crate::HttpConfig;
 use crate::request::host::DomainError;
 use hyper::Request;
@@ -70,13 +70,18 @@ pub struct ListenSocket {
     pub listener: TcpListener,
     address: SocketAddr,
     /// `None` if TLS is not configured.
-    pub tls: Option<Arc<Tls>>,
+    pub tls: Option<Arc<ReloadingTlsAcceptor>>,
 }
 
 impl ListenSocket {
     /// Loads the TLS files, and binds the configured address.
     pub async fn bind(config: &HttpConfig) -> Result<Self, ServeError> {
-        let tls = config.tls.clone().map(Tls::open).transpose()?.map(Arc::new);
+        let tls = config
+            .tls
+            .clone()
+            .map(ReloadingTlsAcceptor::open)
+            .transpose()?
+            .map(Arc::new);
         let bind_error = |source| ServeError::Bind {
             address: config.listen,
             source,
@@ -115,13 +120,17 @@ impl ListenSocket {
     }
 }
 
-async fn respond_not_ready(stream: TcpStream, tls: Option<Arc<Tls>>, reason: &str) {
-    let Ok(stream) = maybe_tls(stream, tls).await else {
+async fn respond_not_ready(
+    stream: TcpStream,
+    tls: Option<Arc<ReloadingTlsAcceptor>>,
+    reason: &str,
+) {
+    let Ok(stream) = handshake_if_tls(stream, tls).await else {
         return;
     };
     let service = service_fn(async |request: Request<Incoming>| {
         Ok::<_, Infallible>(match request.uri().path() {
-            HEALTH_PATH => ready_response(),
+            HEALTH_PATH => ok_response(),
             _ => not_ready_response(reason),
         })
     });

@@ -21,7 +21,7 @@ pub struct TrustedProxies {
 /// A trusted proxy entry is not a valid address or network.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 #[error("the trusted proxy {0:?} is neither an IP address nor a network such as 10.0.0.0/24")]
-pub struct ProxiesError(String);
+pub struct InvalidProxyError(String);
 
 /// The original client of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -38,10 +38,10 @@ impl TrustedProxies {
     pub fn new<T: AsRef<str>>(
         trusted_networks: &[T],
         terminates_tls: bool,
-    ) -> Result<Self, ProxiesError> {
+    ) -> Result<Self, InvalidProxyError> {
         let parse_network = |text: &T| {
             let text = text.as_ref();
-            Network::parse(text).ok_or_else(|| ProxiesError(text.to_owned()))
+            Network::parse(text).ok_or_else(|| InvalidProxyError(text.to_owned()))
         };
         Ok(Self {
             trusted_networks: trusted_networks

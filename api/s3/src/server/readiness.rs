@@ -8,7 +8,7 @@ pub const HEALTH_PATH: &str = "/-/health";
 /// Readiness check for load balancers. Returns 503 with the reason while requests cannot be served.
 pub const READY_PATH: &str = "/-/ready";
 
-pub fn ready_response() -> HttpResponse {
+pub fn ok_response() -> HttpResponse {
     HttpResponse::new(Body::from("ok\n".to_owned()))
 }
 

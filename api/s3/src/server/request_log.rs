@@ -15,7 +15,7 @@ use std::borrow::Cow;
 use std::net::SocketAddr;
 use std::time::Instant;
 use tenfour_metadata_client::api::Config;
-use tenfour_ops::audit::buckets::{self, BucketLog, BucketLogs};
+use tenfour_ops::audit::buckets::{self, AccessLogBuffer, BucketLogWriter};
 use tenfour_ops::audit::{AuditLog, Record};
 use tenfour_ops::now_ms;
 use tenfour_ops::requester::RequestContext;
@@ -73,18 +73,18 @@ pub struct RequestLogs {
     /// Receives all requests.
     pub audit: AuditLog,
     /// Receives requests to buckets that have access logging enabled.
-    pub buckets: BucketLogs,
+    pub bucket_logs: AccessLogBuffer,
 }
 
 /// The log record of a request in progress. Written when dropped.
 pub struct RequestRecord {
     audit: AuditLog,
-    bucket_log: Option<BucketLog>,
-    time_ms: u64,
+    bucket_log: Option<BucketLogWriter>,
+    start_time_ms: u64,
     started_at: Instant,
     context: RequestContext,
-    tls: Option<(&'static str, String)>,
-    progress: BodyProgress,
+    tls_version_and_cipher: Option<(&'static str, String)>,
+    body_progress: BodyProgress,
     request: LoggedRequest,
     response: Option<LoggedResponse>,
     bytes_sent: u64,
@@ -93,12 +93,12 @@ pub struct RequestRecord {
 struct LoggedRequest {
     method: Method,
     uri: Uri,
-    version: Version,
+    http_version: Version,
     /// Whether the request is virtual-hosted-style.
     has_bucket_in_host: bool,
     is_copy: bool,
     content_length: Option<u64>,
-    object_bytes: Option<u64>,
+    decoded_content_length: Option<u64>,
     authorization: Option<HeaderValue>,
     host: Option<HeaderValue>,
     referer: Option<HeaderValue>,
@@ -109,8 +109,8 @@ struct LoggedResponse {
     status: u16,
     /// Whether the audit log was unavailable when the request arrived.
     is_audit_log_unavailable: bool,
-    error: Option<String>,
-    access_key: Option<String>,
+    s3_error_code: Option<String>,
+    logged_access_key: Option<String>,
     transport: Option<HeaderValue>,
     version_id: Option<HeaderValue>,
     object_size: Option<u64>,
@@ -136,13 +136,13 @@ impl RequestLogs {
         (config, domain): (&Config, Option<&str>),
     ) -> Option<Box<RequestRecord>> {
         let bucket_and_path = || host::bucket_and_path(&parts.headers, &parts.uri, domain);
-        let bucket_location = if config.settings.is_empty() {
+        let bucket_and_key = if config.settings.is_empty() {
             None
         } else {
             bucket_and_path()
         };
         let bucket_log =
-            bucket_location.and_then(|(bucket, _)| self.buckets.for_bucket(&bucket, config));
+            bucket_and_key.and_then(|(bucket, _)| self.bucket_logs.for_bucket(&bucket, config));
         if bucket_log.is_none() && !self.audit.is_enabled() {
             return None;
         }
@@ -151,12 +151,13 @@ impl RequestLogs {
         let request = LoggedRequest {
             method: parts.method.clone(),
             uri: parts.uri.clone(),
-            version: parts.version,
+            http_version: parts.version,
             has_bucket_in_host: bucket_and_path()
                 .is_some_and(|(_, key)| key.len() + 1 == path.len()),
             is_copy: headers.contains_key("x-amz-copy-source"),
             content_length,
-            object_bytes: header_u64(headers, "x-amz-decoded-content-length").or(content_length),
+            decoded_content_length: header_u64(headers, "x-amz-decoded-content-length")
+                .or(content_length),
             authorization: headers.get(AUTHORIZATION).cloned(),
             host: headers.get(HOST).cloned(),
             referer: headers.get(REFERER).cloned(),
@@ -165,11 +166,11 @@ impl RequestLogs {
         Some(Box::new(RequestRecord {
             audit: self.audit.clone(),
             bucket_log,
-            time_ms: now_ms(),
+            start_time_ms: now_ms(),
             started_at: Instant::now(),
             context: request_context.clone(),
-            tls: peer.tls.clone(),
-            progress: progress.clone(),
+            tls_version_and_cipher: peer.tls.clone(),
+            body_progress: progress.clone(),
             request,
             response: None,
             bytes_sent: 0,
@@ -195,15 +196,15 @@ impl RequestRecord {
             range.and_then(|range| range.rsplit('/').next()?.parse().ok());
         let is_put_request = self.request.method == Method::PUT;
         let content_size = if is_put_request {
-            self.request.object_bytes
+            self.request.decoded_content_length
         } else {
             header_u64(headers, CONTENT_LENGTH.as_str())
         };
         self.response = Some(LoggedResponse {
             status: status.as_u16(),
             is_audit_log_unavailable,
-            error: is_error.then(|| error_code(response)).flatten(),
-            access_key: self
+            s3_error_code: is_error.then(|| error_code(response)).flatten(),
+            logged_access_key: self
                 .request
                 .claimed_access_key()
                 .filter(|key| is_safe_to_log(key, config)),
@@ -234,7 +235,7 @@ impl RequestRecord {
         let user_agent = header_text(self.request.user_agent.as_ref());
         let record = Record {
             entry_index: 0,
-            time_ms: self.time_ms,
+            time_ms: self.start_time_ms,
             request_id: &self.context.id,
             client_ip: self.context.address,
             transport: if transport.is_empty() {
@@ -242,29 +243,29 @@ impl RequestRecord {
             } else {
                 transport
             },
-            access_key: response.and_then(|response| response.access_key.as_deref()),
+            access_key: response.and_then(|response| response.logged_access_key.as_deref()),
             verdict: None,
             arguments: None,
             version_id: version_id.as_deref(),
             method: self.request.method.as_str(),
             path: self.request.uri.path(),
             status: response.map(|response| response.status),
-            error: response.and_then(|response| response.error.as_deref()),
+            error: response.and_then(|response| response.s3_error_code.as_deref()),
             bytes_in: self
                 .request
                 .content_length
-                .filter(|_| self.progress.is_drained()),
+                .filter(|_| self.body_progress.is_drained()),
             bytes_out: self.bytes_sent,
             duration: self.started_at.elapsed(),
             user_agent: user_agent.as_deref(),
-            is_rejected_for_audit: response
+            is_rejected_because_log_unavailable: response
                 .is_some_and(|response| response.is_audit_log_unavailable),
         };
         self.audit
             .write_entries(&record, &self.context.trail().entries());
     }
 
-    fn write_access_log(&self, log: &BucketLog) {
+    fn write_access_log(&self, log: &BucketLogWriter) {
         let (request, response) = (&self.request, self.response.as_ref());
         let path = request.uri.path().trim_start_matches('/');
         let key = if request.has_bucket_in_host {
@@ -273,24 +274,25 @@ impl RequestRecord {
             path.split_once('/').map_or("", |(_, key)| key)
         };
         let (method, query) = (request.method.as_str(), request.uri.query());
-        let verdict = self.context.verdict();
+        let verdict = self.context.first_verdict();
         let principal = verdict.as_ref().map(|verdict| verdict.principal.as_str());
         let (signature_version, authentication_type) = request.signature_version_and_auth_type();
         let object_size = response
             .and_then(|response| response.object_size)
             .filter(|_| !key.is_empty());
-        let loggable_access_key = response.and_then(|response| response.access_key.as_deref());
+        let loggable_access_key =
+            response.and_then(|response| response.logged_access_key.as_deref());
         let url = redact_secrets(&request.uri.to_string(), loggable_access_key);
         log.write(&buckets::AccessLogEntry {
-            time_ms: self.time_ms,
+            time_ms: self.start_time_ms,
             client_ip: self.context.address,
             requester: principal.or(loggable_access_key),
             request_id: &self.context.id,
             operation: &buckets::operation_name(method, !key.is_empty(), query, request.is_copy),
             key: Some(key),
-            request_line: (method, &url, &format!("{:?}", request.version)),
+            request_line: (method, &url, &format!("{:?}", request.http_version)),
             status: response.map(|response| response.status),
-            error_code: response.and_then(|response| response.error.as_deref()),
+            error_code: response.and_then(|response| response.s3_error_code.as_deref()),
             bytes_sent: self.bytes_sent,
             object_size,
             total_ms: self.elapsed_ms(),
@@ -306,10 +308,16 @@ impl RequestRecord {
             version_id: header_text(response.and_then(|response| response.version_id.as_ref()))
                 .as_deref(),
             signature_version,
-            cipher: self.tls.as_ref().map(|(_, cipher)| cipher.as_str()),
+            cipher: self
+                .tls_version_and_cipher
+                .as_ref()
+                .map(|(_, cipher)| cipher.as_str()),
             authentication_type,
             host: header_text(request.host.as_ref()).as_deref(),
-            tls_version: self.tls.as_ref().map(|(version, _)| *version),
+            tls_version: self
+                .tls_version_and_cipher
+                .as_ref()
+                .map(|(version, _)| *version),
         });
     }
 }

@@ -18,12 +18,12 @@ use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 
 /// A client is stalled if writes block for this long in total before the client has accepted
-/// `WINDOW_BYTES_MIN` bytes. No client is disconnected sooner, even if other connections are
+/// `STALL_RESET_BYTES` bytes. No client is disconnected sooner, even if other connections are
 /// waiting.
 const STALL_WINDOW: Duration = Duration::from_secs(20);
 /// Bytes that a client must accept to restart the stall window. `STALL_WINDOW` is long because the
 /// kernel reports progress in large steps, each a fraction of the send buffer.
-const WINDOW_BYTES_MIN: usize = 640 << 10;
+const STALL_RESET_BYTES: usize = 640 << 10;
 /// When no other connection is waiting, a stalled client is disconnected only after writes have
 /// blocked for this long.
 const PAUSE_MAX: Duration = Duration::from_secs(3600);
@@ -51,9 +51,9 @@ pub struct Socket {
     connection_shortage: Shortage,
     stall_window: Duration,
     pause_max: Duration,
-    timer: Pin<Box<Sleep>>,
+    stall_check_timer: Pin<Box<Sleep>>,
     blocked_since: Option<Instant>,
-    blocked_time: Duration,
+    blocked_time_in_window: Duration,
     bytes_written_in_window: usize,
 }
 
@@ -65,20 +65,20 @@ impl Socket {
             connection_shortage: shortage,
             stall_window: STALL_WINDOW.scaled(),
             pause_max: PAUSE_MAX.scaled(),
-            timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
+            stall_check_timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
             blocked_since: None,
-            blocked_time: Duration::ZERO,
+            blocked_time_in_window: Duration::ZERO,
             bytes_written_in_window: 0,
         }
     }
 
     fn record_write(&mut self, bytes: usize) {
         if let Some(blocked_since) = self.blocked_since.take() {
-            self.blocked_time += blocked_since.elapsed();
+            self.blocked_time_in_window += blocked_since.elapsed();
         }
         self.bytes_written_in_window += bytes;
-        if self.bytes_written_in_window >= WINDOW_BYTES_MIN {
-            (self.bytes_written_in_window, self.blocked_time) = (0, Duration::ZERO);
+        if self.bytes_written_in_window >= STALL_RESET_BYTES {
+            (self.bytes_written_in_window, self.blocked_time_in_window) = (0, Duration::ZERO);
         }
     }
 
@@ -86,7 +86,7 @@ impl Socket {
     fn check_stall(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
         let now = Instant::now();
         let blocked_since = *self.blocked_since.get_or_insert(now);
-        let total_blocked = self.blocked_time + now.duration_since(blocked_since);
+        let total_blocked = self.blocked_time_in_window + now.duration_since(blocked_since);
         let is_stalled = total_blocked >= self.stall_window;
         if is_stalled && (self.connection_shortage.is_active() || total_blocked >= self.pause_max) {
             let message = "the client stopped reading the response";
@@ -97,8 +97,10 @@ impl Socket {
         } else {
             self.stall_window - total_blocked
         };
-        self.timer.as_mut().reset(now + next_check_delay);
-        ready!(self.timer.as_mut().poll(context));
+        self.stall_check_timer
+            .as_mut()
+            .reset(now + next_check_delay);
+        ready!(self.stall_check_timer.as_mut().poll(context));
         context.waker().wake_by_ref();
         Poll::Pending
     }

@@ -65,7 +65,7 @@ struct PemContents {
 }
 
 /// A TLS acceptor with a reloadable certificate.
-pub struct Tls {
+pub struct ReloadingTlsAcceptor {
     files: TlsFiles,
     current: ArcSwap<LoadedConfig>,
 }
@@ -76,7 +76,7 @@ struct LoadedConfig {
     pem: PemContents,
 }
 
-impl Tls {
+impl ReloadingTlsAcceptor {
     /// Loads the certificate and key.
     pub fn open(files: TlsFiles) -> Result<Self, TlsError> {
         let loaded_config = files.read()?.into_config(&files)?;
@@ -138,7 +138,10 @@ impl Tls {
 }
 
 /// Performs the TLS handshake if TLS is configured.
-pub async fn maybe_tls(stream: TcpStream, tls: Option<Arc<Tls>>) -> io::Result<Stream> {
+pub async fn handshake_if_tls(
+    stream: TcpStream,
+    tls: Option<Arc<ReloadingTlsAcceptor>>,
+) -> io::Result<Stream> {
     Ok(match tls {
         Some(tls) => Stream::Right(Box::new(tls.accept(stream).await?)),
         None => Stream::Left(stream),
@@ -245,7 +248,7 @@ pub mod tests {
     pub async fn connected_pair() -> (TlsStream<TcpStream>, impl Sized) {
         let dir = tempfile::tempdir().unwrap();
         let (files, certificate) = write_certificate(dir.path());
-        let tls = Tls::open(files).unwrap();
+        let tls = ReloadingTlsAcceptor::open(files).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let server = async {
@@ -265,7 +268,7 @@ pub mod tests {
 
     /// Runs `client` against one accepted connection, and returns both sides' results.
     async fn serve_one_client<T>(
-        tls: &Tls,
+        tls: &ReloadingTlsAcceptor,
         client: impl AsyncFnOnce(TcpStream) -> T,
     ) -> (io::Result<()>, T) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -281,7 +284,10 @@ pub mod tests {
     }
 
     /// Returns whether a client that trusts only this certificate is served.
-    async fn can_connect(tls: &Tls, trusted_certificate: &CertificateDer<'static>) -> bool {
+    async fn can_connect(
+        tls: &ReloadingTlsAcceptor,
+        trusted_certificate: &CertificateDer<'static>,
+    ) -> bool {
         let client = async |stream: TcpStream| {
             let server_name = stream.peer_addr().unwrap().ip().into();
             let mut stream = connector_trusting(trusted_certificate)
@@ -299,7 +305,7 @@ pub mod tests {
     async fn new_certificate_is_served_once_both_files_match() {
         let dir = tempfile::tempdir().unwrap();
         let (files, old_certificate) = write_certificate(dir.path());
-        let tls = Tls::open(files.clone()).unwrap();
+        let tls = ReloadingTlsAcceptor::open(files.clone()).unwrap();
         assert!(can_connect(&tls, &old_certificate).await);
         assert!(!tls.reload().await.unwrap());
 
@@ -329,7 +335,7 @@ pub mod tests {
     async fn hung_file_system_does_not_block_handshakes() {
         let dir = tempfile::tempdir().unwrap();
         let (files, certificate) = write_certificate(dir.path());
-        let tls = Tls::open(files.clone()).unwrap();
+        let tls = ReloadingTlsAcceptor::open(files.clone()).unwrap();
         // Opening a FIFO blocks until its other end is opened.
         std::fs::remove_file(&files.certificate).unwrap();
         assert!(
@@ -341,9 +347,9 @@ pub mod tests {
         );
         let (sender, receiver) = std::sync::mpsc::channel();
         let fifo_writer = std::thread::spawn(move || {
-            let was_served = receiver.recv_timeout(Duration::from_secs(60)).is_ok();
+            let handshake_finished_first = receiver.recv_timeout(Duration::from_secs(60)).is_ok();
             std::fs::write(&files.certificate, "no certificate").unwrap();
-            was_served
+            handshake_finished_first
         });
         let client = async {
             assert!(can_connect(&tls, &certificate).await);
@@ -365,7 +371,7 @@ pub mod tests {
     #[tokio::test]
     async fn plain_http_client_gets_an_error_response() {
         let dir = tempfile::tempdir().unwrap();
-        let tls = Tls::open(write_certificate(dir.path()).0).unwrap();
+        let tls = ReloadingTlsAcceptor::open(write_certificate(dir.path()).0).unwrap();
         let client = async |mut stream: TcpStream| {
             stream
                 .write_all(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n")

@@ -28,7 +28,7 @@ const INTERNAL_PATH_PREFIX: &str = "/-/";
 #[derive(Clone)]
 pub struct Telemetry {
     /// Counts all requests.
-    pub requests: Arc<RequestCounters>,
+    pub request_counters: Arc<RequestCounters>,
     /// Traces a sample of requests.
     pub tracer: Tracer,
 }
@@ -40,7 +40,7 @@ pub struct RequestTracker {
     operation: Operation,
     method: Method,
     path: String,
-    id: Arc<str>,
+    s3_request_id: Arc<str>,
     started_at: Instant,
     content_length: u64,
     response: Option<ResponseSummary>,
@@ -52,7 +52,7 @@ pub struct RequestTracker {
 struct ResponseSummary {
     status: u16,
     transport: RequestTransport,
-    error: Option<String>,
+    s3_error_code: Option<String>,
     time_to_first_byte: Duration,
     bytes_received: u64,
 }
@@ -60,7 +60,7 @@ struct ResponseSummary {
 impl Telemetry {
     /// Starts tracking a request that arrived at `started_at`. `log_record` is set if the request
     /// is being logged.
-    pub fn track(
+    pub fn start_tracking(
         &self,
         parts: &Parts,
         request_id: &Arc<str>,
@@ -75,7 +75,10 @@ impl Telemetry {
                 BucketName::new(name).is_ok_and(|name| config.buckets.contains_key(&name))
             };
             bucket_exists(name.as_str())
-                .then(|| self.requests.bucket_counters(name.as_str(), bucket_exists))
+                .then(|| {
+                    self.request_counters
+                        .bucket_counters(name.as_str(), bucket_exists)
+                })
                 .flatten()
         };
         let content_length = parts
@@ -90,7 +93,7 @@ impl Telemetry {
         };
         RequestTracker {
             telemetry: self.clone(),
-            bucket_counters: if self.requests.has_bucket_counters() {
+            bucket_counters: if self.request_counters.has_bucket_counters() {
                 find_bucket_counters()
             } else {
                 None
@@ -98,7 +101,7 @@ impl Telemetry {
             operation: classify_operation(parts, rules),
             method: parts.method.clone(),
             path: parts.uri.path().to_owned(),
-            id: request_id.clone(),
+            s3_request_id: request_id.clone(),
             started_at,
             content_length: content_length.unwrap_or(0),
             response: None,
@@ -159,11 +162,11 @@ impl RequestTracker {
         self.response = Some(ResponseSummary {
             status: status.as_u16(),
             transport: if is_rdma {
-                RequestTransport::HttpVerbs
+                RequestTransport::HttpWithRdmaBody
             } else {
                 RequestTransport::Http
             },
-            error: is_error.then(|| error_code(response)).flatten(),
+            s3_error_code: is_error.then(|| error_code(response)).flatten(),
             time_to_first_byte: self.started_at.elapsed(),
             bytes_received: if progress.is_drained() {
                 self.content_length
@@ -197,7 +200,7 @@ impl Drop for RequestTracker {
             operation: self.operation,
             transport: response.map_or(RequestTransport::Http, |response| response.transport),
             status: response.map(|response| response.status),
-            error: response.and_then(|response| response.error.as_deref()),
+            error: response.and_then(|response| response.s3_error_code.as_deref()),
             time_to_first_byte: response.map(|response| response.time_to_first_byte),
             duration: elapsed,
             bytes_received: response.map_or(0, |response| response.bytes_received),
@@ -205,17 +208,17 @@ impl Drop for RequestTracker {
             bucket: self.bucket_counters.as_deref(),
         };
         self.telemetry
-            .requests
+            .request_counters
             .record(&completed_request, || SlowRequest {
                 time_ms: now_ms().saturating_sub(elapsed.as_millis() as u64),
-                id: self.id.to_string(),
+                id: self.s3_request_id.to_string(),
                 path: self.path.clone(),
                 ..SlowRequest::default()
             });
         if let Some(trace) = &self.trace {
             let finished_request = FinishedRequest {
                 operation: self.operation.name(),
-                request_id: self.id.to_string(),
+                request_id: self.s3_request_id.to_string(),
                 method: self.method.to_string(),
                 path: self.path.clone(),
                 status: completed_request.status,

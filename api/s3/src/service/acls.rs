@@ -44,10 +44,10 @@ impl Operations {
         request: S3Request<PutBucketAclInput>,
     ) -> S3Result<S3Response<PutBucketAclOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let (requested_acl_spec, requested_owner_id) =
+        let (acl_request, requested_owner_id) =
             parse_acl_and_owner(&request.headers, request.input.access_control_policy)
                 .map_err(to_s3_error)?;
-        let acl = acls::resolve_bucket_acl(&*self.backend, &access, &requested_acl_spec)
+        let acl = acls::resolve_bucket_acl(&*self.backend, &access, &acl_request)
             .await
             .map_err(to_s3_error)?;
         check_owner_unchanged(requested_owner_id.as_deref(), &acl).map_err(to_s3_error)?;
@@ -93,20 +93,16 @@ impl Operations {
         let key = translate::parse_key(&request.input.key).map_err(to_s3_error)?;
         let version = translate::parse_version_id(request.input.version_id.as_deref())
             .map_err(to_s3_error)?;
-        let (requested_acl_spec, requested_owner_id) =
+        let (acl_request, requested_owner_id) =
             parse_acl_and_owner(&request.headers, request.input.access_control_policy)
                 .map_err(to_s3_error)?;
         let object = open(&*self.backend, &access, &key, version, ReadRange::Head)
             .await
             .map_err(to_s3_error)?;
-        let acl = acls::resolve_object_acl(
-            &*self.backend,
-            &access,
-            &requested_acl_spec,
-            &object.attributes,
-        )
-        .await
-        .map_err(to_s3_error)?;
+        let acl =
+            acls::resolve_object_acl(&*self.backend, &access, &acl_request, &object.attributes)
+                .await
+                .map_err(to_s3_error)?;
         check_owner_unchanged(requested_owner_id.as_deref(), &acl).map_err(to_s3_error)?;
         let change = AttributeChange::Grants(acl.to_text());
         amend::change_attributes(&*self.backend, &access, &key, version, change)
@@ -116,21 +112,16 @@ impl Operations {
     }
 
     /// Adds the ACL that the request specifies to the new object's stored headers.
-    pub(super) async fn apply_acl(
+    pub(super) async fn add_acl_to_stored_headers(
         &self,
         access_request: &AccessRequest,
         request_headers: &HeaderMap,
         stored_headers: &mut Headers,
     ) -> S3Result<()> {
-        let requested_acl_spec = requested_acl(request_headers).map_err(to_s3_error)?;
-        acls::apply_new_object_acl(
-            &*self.backend,
-            access_request,
-            &requested_acl_spec,
-            stored_headers,
-        )
-        .await
-        .map_err(to_s3_error)
+        let acl_request = requested_acl(request_headers).map_err(to_s3_error)?;
+        acls::apply_new_object_acl(&*self.backend, access_request, &acl_request, stored_headers)
+            .await
+            .map_err(to_s3_error)
     }
 
     /// Converts an ACL to the owner and grants of a response.

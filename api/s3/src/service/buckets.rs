@@ -9,7 +9,7 @@ use super::translate::timestamp_to_dto;
 use crate::errors::{self, Rejection, to_s3_error};
 use crate::request::auth::parse_bucket_name;
 use crate::request::headers::{reject_unsupported, requested_acl};
-use crate::request::host::check_host_conflict;
+use crate::request::host::check_bucket_name_against_host;
 use crate::request::normalize::document::BucketTags;
 use hyper::HeaderMap;
 use s3s::dto::{
@@ -21,7 +21,7 @@ use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_metadata_client::api::cluster::{BucketSettings, ObjectLock};
 use tenfour_metadata_client::api::{BucketState, ClusterRejection};
 use tenfour_ops::attributes::BUCKET_TAGS_MAX;
-use tenfour_ops::condition_keys::{self, ConditionValue};
+use tenfour_ops::condition_keys::{self, ConditionKeyValue};
 use tenfour_ops::requester::AccessRequest;
 use tenfour_ops::{OpError, acls, buckets};
 use tenfour_types::Versioning;
@@ -46,7 +46,7 @@ fn initial_settings(request: &S3Request<CreateBucketInput>) -> Result<BucketSett
     Ok(settings)
 }
 
-fn arn_header(bucket: &str) -> HeaderMap {
+fn bucket_arn_headers(bucket: &str) -> HeaderMap {
     to_header_map(vec![("x-amz-bucket-arn", format!("arn:aws:s3:::{bucket}"))])
 }
 
@@ -58,9 +58,9 @@ fn parse_requested_tags(document: &str) -> Result<Tagging, Rejection> {
 }
 
 /// Returns the policy condition keys supplied by the body of a `CreateBucket` request.
-fn condition_keys(
+fn create_bucket_condition_keys(
     request: &S3Request<CreateBucketInput>,
-) -> Result<Vec<ConditionValue>, Rejection> {
+) -> Result<Vec<ConditionKeyValue>, Rejection> {
     let mut keys = match request.extensions.get() {
         Some(BucketTags(document)) => condition_keys::from_bucket_tags(
             parse_tags(parse_requested_tags(document)?, BUCKET_TAGS_MAX)?.into_iter(),
@@ -145,16 +145,16 @@ impl Operations {
             .map(BucketLocationConstraint::as_str)
             .filter(|text| !text.is_empty())
         {
-            self.check_region(constraint)?;
+            self.check_location_constraint(constraint)?;
         }
         let name = parse_bucket_name(&request.input.bucket).map_err(to_s3_error)?;
-        check_host_conflict(&name, &request.headers, self.domain.as_deref())
+        check_bucket_name_against_host(&name, &request.headers, self.domain.as_deref())
             .map_err(to_s3_error)?;
         let location = Some(format!("/{name}"));
         let mut settings = initial_settings(&request).map_err(to_s3_error)?;
         let is_object_lock_off = settings.object_lock.is_none();
         let bucket_creator = requester(&request)?
-            .with_condition_keys(condition_keys(&request).map_err(to_s3_error)?);
+            .with_condition_keys(create_bucket_condition_keys(&request).map_err(to_s3_error)?);
         let acl_request = requested_acl(&request.headers).map_err(to_s3_error)?;
         let ownership =
             parse_ownership(header(&request, "x-amz-object-ownership")).map_err(to_s3_error)?;
@@ -190,7 +190,7 @@ impl Operations {
         }
         Ok(S3Response::with_headers(
             CreateBucketOutput { location },
-            arn_header(name.as_str()),
+            bucket_arn_headers(name.as_str()),
         ))
     }
 
@@ -206,7 +206,7 @@ impl Operations {
         }
     }
 
-    fn check_region(&self, constraint: &str) -> S3Result<()> {
+    fn check_location_constraint(&self, constraint: &str) -> S3Result<()> {
         if constraint == &*self.region {
             return Ok(());
         }
@@ -235,7 +235,7 @@ impl Operations {
         };
         Ok(S3Response::with_headers(
             output,
-            arn_header(&request.input.bucket),
+            bucket_arn_headers(&request.input.bucket),
         ))
     }
 

@@ -39,7 +39,7 @@ impl Operations {
     ) -> S3Result<S3Response<PutBucketCorsOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
         let configuration = &request.input.cors_configuration;
-        cors::validate(configuration).map_err(to_s3_error)?;
+        cors::validate_cors_config(configuration).map_err(to_s3_error)?;
         let text = serialize_document(configuration).map_err(to_s3_error)?;
         if text.len() > CORS_CONFIG_BYTES_MAX {
             let message = "The CORS configuration is larger than 64 KiB.";

@@ -20,13 +20,14 @@ use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_kms::{CustomerKey, EncryptionRequest};
 use tenfour_ops::buckets;
 use tenfour_ops::encryption::bucket_default::{
-    BLOCKED_ENCRYPTION_TYPES_LEVEL, DOCUMENT_NAME, Rule,
+    BLOCKED_ENCRYPTION_TYPES_LEVEL, DOCUMENT_NAME, DefaultEncryptionRule,
 };
 use tenfour_ops::encryption::request_headers::{
-    self, AES256, AWS_KMS, BUCKET_KEY_HEADER, CustomerKeyHeaders, METHOD_HEADER, OBJECT_KEY_HEADERS,
+    self, AES256, AWS_KMS, BUCKET_KEY_HEADER, CustomerKeyHeaders, OBJECT_KEY_HEADERS,
+    SSE_METHOD_HEADER,
 };
 use tenfour_ops::encryption::response_headers::Header;
-use tenfour_ops::encryption::{cluster_default, validate_default_rule};
+use tenfour_ops::encryption::{fallback_encryption_rule, validate_default_rule};
 use tenfour_ops::requester::{AccessRequest, RequestContext};
 
 /// Values of `<EncryptionType>` inside `<BlockedEncryptionTypes>`.
@@ -62,8 +63,9 @@ impl Operations {
             && !headers.contains_key(BUCKET_KEY_HEADER)
             && let Some(access_request) = extensions.get::<AccessRequest>()
         {
-            *bucket_key = Rule::for_bucket(&self.backend.config(), access_request.bucket())
-                .is_some_and(|rule| rule.bucket_key);
+            *bucket_key =
+                DefaultEncryptionRule::for_bucket(&self.backend.config(), access_request.bucket())
+                    .is_some_and(|rule| rule.bucket_key);
         }
         Ok(encryption)
     }
@@ -92,8 +94,9 @@ impl Operations {
         &self,
         request: &S3Request<T>,
     ) -> S3Result<Option<CustomerKey>> {
-        if canonical_headers(request).contains_key(METHOD_HEADER) {
-            let message = format!("{METHOD_HEADER} header is not supported for this operation.");
+        if canonical_headers(request).contains_key(SSE_METHOD_HEADER) {
+            let message =
+                format!("{SSE_METHOD_HEADER} header is not supported for this operation.");
             return Err(to_s3_error(errors::rejection(
                 S3ErrorCode::InvalidArgument,
                 message,
@@ -107,10 +110,11 @@ impl Operations {
         request: S3Request<GetBucketEncryptionInput>,
     ) -> S3Result<S3Response<GetBucketEncryptionOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let settings = buckets::settings(&*self.backend, &access)
+        let settings = buckets::authorized_settings(&*self.backend, &access)
             .await
             .map_err(to_s3_error)?;
-        let Some(rule) = Rule::from_settings(&settings).or_else(|| cluster_default(&*self.backend))
+        let Some(rule) = DefaultEncryptionRule::from_settings(&settings)
+            .or_else(|| fallback_encryption_rule(&*self.backend))
         else {
             let message = "The server side encryption configuration was not found";
             return Err(to_s3_error(custom_rejection(
@@ -154,7 +158,7 @@ impl Operations {
         let blocks_sse_c = request
             .extensions
             .get()
-            .map(blocks_customer_keys)
+            .map(parse_blocks_sse_c)
             .transpose()
             .map_err(to_s3_error)?;
         if self.backend.feature_level() >= BLOCKED_ENCRYPTION_TYPES_LEVEL {
@@ -198,7 +202,7 @@ pub(super) fn to_header_map(pairs: Vec<Header>) -> HeaderMap {
     pairs.into_iter().filter_map(to_typed_header).collect()
 }
 
-fn blocks_customer_keys(
+fn parse_blocks_sse_c(
     BlockedEncryptionTypes(xml): &BlockedEncryptionTypes,
 ) -> Result<bool, Rejection> {
     let elements = xml.trim().split_terminator("</EncryptionType>");
@@ -217,12 +221,12 @@ fn blocks_customer_keys(
 }
 
 fn rule_to_dto(
-    Rule {
+    DefaultEncryptionRule {
         is_kms,
         key_id,
         bucket_key,
         ..
-    }: Rule,
+    }: DefaultEncryptionRule,
 ) -> ServerSideEncryptionRule {
     let encryption_by_default = ServerSideEncryptionByDefault {
         kms_master_key_id: key_id,
@@ -234,7 +238,9 @@ fn rule_to_dto(
     }
 }
 
-fn parse_rule(configuration: ServerSideEncryptionConfiguration) -> Result<Rule, Rejection> {
+fn parse_rule(
+    configuration: ServerSideEncryptionConfiguration,
+) -> Result<DefaultEncryptionRule, Rejection> {
     let Ok([rule]) = <[ServerSideEncryptionRule; 1]>::try_from(configuration.rules) else {
         return Err(malformed_xml(
             "the encryption configuration must have exactly one rule",
@@ -242,29 +248,29 @@ fn parse_rule(configuration: ServerSideEncryptionConfiguration) -> Result<Rule, 
     };
     let bucket_key = rule.bucket_key_enabled == Some(true);
     let Some(encryption_by_default) = rule.apply_server_side_encryption_by_default else {
-        return Ok(Rule {
+        return Ok(DefaultEncryptionRule {
             bucket_key,
-            ..Rule::default()
+            ..DefaultEncryptionRule::default()
         });
     };
     let key_id = encryption_by_default
         .kms_master_key_id
         .filter(|id| !id.is_empty());
     match encryption_by_default.sse_algorithm.as_str() {
-        AWS_KMS => Ok(Rule {
+        AWS_KMS => Ok(DefaultEncryptionRule {
             is_kms: true,
             key_id,
             bucket_key,
-            ..Rule::default()
+            ..DefaultEncryptionRule::default()
         }),
         AES256 if key_id.is_some() => {
             let message = "a KMSMasterKeyID is not applicable if the default sse algorithm is not aws:kms \
                  or aws:kms:dsse";
             Err(errors::rejection(S3ErrorCode::InvalidArgument, message))
         }
-        AES256 => Ok(Rule {
+        AES256 => Ok(DefaultEncryptionRule {
             bucket_key,
-            ..Rule::default()
+            ..DefaultEncryptionRule::default()
         }),
         ServerSideEncryption::AWS_KMS_DSSE => {
             let message = "Dual-layer encryption (aws:kms:dsse) is not supported. Use aws:kms, which is \

@@ -29,7 +29,7 @@ use tenfour_ops::encryption::WriteEncryption;
 use tenfour_ops::encryption::request_headers::is_encryption_header;
 use tenfour_ops::headers::is_stored;
 use tenfour_ops::requester::AccessRequest;
-use tenfour_ops::transfer::{Destination, Source, SourceError, WriteError};
+use tenfour_ops::transfer::{Source, SourceError, WriteDestination, WriteError};
 use tenfour_ops::{actions, checksum, condition_keys, retention};
 
 impl Operations {
@@ -65,14 +65,14 @@ impl Operations {
                 .await
                 .map_err(to_s3_error)?;
         }
-        let _permit = self.acquire_upload_permit(&access)?;
+        let _permit = self.acquire_anonymous_upload_permit(&access)?;
         let expected_digests =
             ExpectedDigests::from_headers(&request_headers).map_err(to_s3_error)?;
         let mut object_headers = stored_headers(&request_headers).map_err(to_s3_error)?;
         retention::validate_lock_headers(&*self.backend, &access, &object_headers)
             .await
             .map_err(to_s3_error)?;
-        self.apply_acl(&access, &request_headers, &mut object_headers)
+        self.add_acl_to_stored_headers(&access, &request_headers, &mut object_headers)
             .await?;
         let requested_encryption =
             self.requested_encryption(&request.extensions, &request_headers)?;
@@ -81,18 +81,22 @@ impl Operations {
             .map_err(to_s3_error)?;
         encryption.add_to_headers(&mut object_headers);
         let object_key = translate::parse_key(key).map_err(to_s3_error)?;
-        let destination = Destination::Object {
+        let destination = WriteDestination::Object {
             key: object_key.clone(),
             headers: object_headers,
             precondition: Precondition::None,
         };
-        let checksum_kinds = if expected_digests.kind().is_some() {
+        let default_checksum_kinds = if expected_digests.kind().is_some() {
             &[][..]
         } else {
             &[DEFAULT_CHECKSUM]
         };
-        let mut source =
-            BodySource::from_form(file, &allowed_sizes, expected_digests, checksum_kinds);
+        let mut source = BodySource::from_form(
+            file,
+            &allowed_sizes,
+            expected_digests,
+            default_checksum_kinds,
+        );
         let store_result = encryption
             .store(&*self.backend, &access, destination, &mut source)
             .await;
@@ -116,7 +120,7 @@ impl Operations {
         }
         let mut response_header_map = headers::transport_headers(stored_object.transports);
         response_header_map.extend(to_header_map(response_headers));
-        response_header_map.extend(self.expiration_headers(&access, &object_key).await);
+        response_header_map.extend(self.look_up_expiration_headers(&access, &object_key).await);
         let mut response =
             S3Response::with_headers(PostObjectOutput::default(), response_header_map);
         response.extensions.insert(PostedObject {
@@ -164,9 +168,9 @@ fn map_upload_error(
 fn form_access_request(
     access_request: &AccessRequest,
     key: &str,
-    fields: &HeaderMap,
+    field_headers: &HeaderMap,
 ) -> AccessRequest {
-    let field_value = |name: &str| joined_values(fields, name);
+    let field_value = |name: &str| joined_values(field_headers, name);
     let actions = [
         &[actions::PUT_OBJECT][..],
         &actions::for_put_headers(field_value),
@@ -198,7 +202,7 @@ fn tagging_header(document: &str) -> Result<String, Rejection> {
 
 /// Converts form fields to the headers of the equivalent PUT.
 fn form_headers(fields: &FormFields) -> Result<HeaderMap, Rejection> {
-    let (mut headers, mut other_field_headers) = (HeaderMap::new(), HeaderMap::new());
+    let (mut headers, mut ignored_field_headers) = (HeaderMap::new(), HeaderMap::new());
     for (name, value) in fields {
         let (name, value) = match name.as_str() {
             "acl" | "content-md5" | "tagging" if value.is_empty() => continue,
@@ -212,7 +216,7 @@ fn form_headers(fields: &FormFields) -> Result<HeaderMap, Rejection> {
                 parse_header(name, value)?
             }
             name => {
-                other_field_headers
+                ignored_field_headers
                     .extend(parse_header(name, value).ok().filter(|_| !value.is_empty()));
                 continue;
             }
@@ -220,6 +224,6 @@ fn form_headers(fields: &FormFields) -> Result<HeaderMap, Rejection> {
         headers.insert(name, value);
     }
     let headers = canonicalize_headers(&headers).unwrap_or(headers);
-    reject_unsupported(&headers).and_then(|()| reject_unsupported(&other_field_headers))?;
+    reject_unsupported(&headers).and_then(|()| reject_unsupported(&ignored_field_headers))?;
     Ok(headers)
 }

@@ -30,10 +30,10 @@ use tenfour_types::{ObjectKey, VersionRef};
 const EXPIRATION_HEADER: &str = "x-amz-expiration";
 
 /// The value reported for `TransitionDefaultMinimumObjectSize` if the client did not set one.
-const DEFAULT_TRANSITION_MINIMUM: &str =
+const DEFAULT_TRANSITION_MINIMUM_SIZE: &str =
     TransitionDefaultMinimumObjectSize::ALL_STORAGE_CLASSES_128K;
-const VALID_TRANSITION_MINIMUMS: [&str; 2] = [
-    DEFAULT_TRANSITION_MINIMUM,
+const VALID_TRANSITION_MINIMUM_SIZES: [&str; 2] = [
+    DEFAULT_TRANSITION_MINIMUM_SIZE,
     TransitionDefaultMinimumObjectSize::VARIES_BY_STORAGE_CLASS,
 ];
 
@@ -43,7 +43,7 @@ impl Operations {
         request: S3Request<GetBucketLifecycleConfigurationInput>,
     ) -> S3Result<S3Response<GetBucketLifecycleConfigurationOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let settings = buckets::settings(&*self.backend, &access)
+        let settings = buckets::authorized_settings(&*self.backend, &access)
             .await
             .map_err(to_s3_error)?;
         let lifecycle = settings
@@ -60,7 +60,7 @@ impl Operations {
         let transition_minimum_size = lifecycle
             .transition_minimum
             .clone()
-            .unwrap_or_else(|| DEFAULT_TRANSITION_MINIMUM.to_owned());
+            .unwrap_or_else(|| DEFAULT_TRANSITION_MINIMUM_SIZE.to_owned());
         Ok(S3Response::new(GetBucketLifecycleConfigurationOutput {
             rules: Some(lifecycle_rules::rules_to_dto(&lifecycle)),
             transition_default_minimum_object_size: Some(transition_minimum_size.into()),
@@ -83,11 +83,11 @@ impl Operations {
         let transition_minimum_size = transition_minimum_size
             .as_ref()
             .map_or(
-                DEFAULT_TRANSITION_MINIMUM,
+                DEFAULT_TRANSITION_MINIMUM_SIZE,
                 TransitionDefaultMinimumObjectSize::as_str,
             )
             .to_owned();
-        if !VALID_TRANSITION_MINIMUMS.contains(&transition_minimum_size.as_str()) {
+        if !VALID_TRANSITION_MINIMUM_SIZES.contains(&transition_minimum_size.as_str()) {
             let message = format!(
                 "Invalid TransitionDefaultMinimumObjectSize found: {transition_minimum_size}"
             );
@@ -175,7 +175,7 @@ impl Operations {
             _ => body_size,
         };
         let attributes = stored_headers(canonical_headers(request))
-            .map(|headers| attributes::split(headers).1)
+            .map(|headers| attributes::split_attributes(headers).1)
             .unwrap_or_default();
         let object = LifecycleObject::new(&request.input.key, size, &attributes, modified_ms);
         self.add_expiration_header(headers, access_request, None, &object);
@@ -183,7 +183,7 @@ impl Operations {
 
     /// Returns the expiration header for the object just stored under `key`. The object is looked
     /// up only if the bucket has lifecycle rules.
-    pub(super) async fn expiration_headers(
+    pub(super) async fn look_up_expiration_headers(
         &self,
         access_request: &AccessRequest,
         key: &ObjectKey,

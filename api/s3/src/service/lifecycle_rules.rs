@@ -26,7 +26,7 @@ const FILTER_SIZE_MAX: u64 = 1_099_511_627_776_000;
 const DAY_SECONDS: i64 = 86_400;
 
 /// Tests whether a rule has a particular action.
-type HasAction = fn(&Rule) -> bool;
+type ActionPredicate = fn(&Rule) -> bool;
 
 fn malformed_xml(reason: &str) -> Rejection {
     let message = format!(
@@ -139,7 +139,7 @@ fn parse_rule(input: LifecycleRule) -> Result<Rule, Rejection> {
             .transpose()?,
         filter,
     };
-    if !rule.affects_versions() && !rule.affects_uploads() {
+    if !rule.expires_objects_or_versions() && !rule.aborts_uploads() {
         return Err(invalid_request(
             "At least one action needs to be specified in a rule",
         ));
@@ -159,8 +159,8 @@ fn parse_filter(input: LifecycleRuleFilter) -> Result<Filter, Rejection> {
         form: FilterForm::Single,
         prefix,
         tags: parse_tags(tag)?,
-        larger_than: parse_size(object_size_greater_than, "ObjectSizeGreaterThan", 0)?,
-        smaller_than: parse_size(object_size_less_than, "ObjectSizeLessThan", 1)?,
+        larger_than: parse_size_bound(object_size_greater_than, "ObjectSizeGreaterThan", 0)?,
+        smaller_than: parse_size_bound(object_size_less_than, "ObjectSizeLessThan", 1)?,
     };
     match and {
         None if condition_count(&filter) <= 1 => Ok(filter),
@@ -175,8 +175,12 @@ fn parse_filter(input: LifecycleRuleFilter) -> Result<Filter, Rejection> {
                 form: FilterForm::And,
                 prefix,
                 tags: parse_tags(tag_list.into_iter().flatten())?,
-                larger_than: parse_size(object_size_greater_than, "ObjectSizeGreaterThan", 0)?,
-                smaller_than: parse_size(object_size_less_than, "ObjectSizeLessThan", 1)?,
+                larger_than: parse_size_bound(
+                    object_size_greater_than,
+                    "ObjectSizeGreaterThan",
+                    0,
+                )?,
+                smaller_than: parse_size_bound(object_size_less_than, "ObjectSizeLessThan", 1)?,
             };
             if condition_count(&filter) >= 2 {
                 Ok(filter)
@@ -217,7 +221,7 @@ fn parse_tags(input: impl IntoIterator<Item = Tag>) -> Result<Vec<(String, Strin
     input.into_iter().map(parse_tag).collect()
 }
 
-fn parse_size(
+fn parse_size_bound(
     input: Option<i64>,
     field_name: &str,
     min_bytes: u64,
@@ -371,7 +375,7 @@ fn check_legacy_rules(rules: &[Rule]) -> Result<(), Rejection> {
     if !first_is_legacy {
         return Ok(());
     }
-    let actions: [(&str, HasAction); 3] = [
+    let actions: [(&str, ActionPredicate); 3] = [
         ("Expiration", |rule| rule.expiration.is_some()),
         ("NoncurrentVersionExpiration", |rule| {
             rule.noncurrent.is_some()
@@ -555,9 +559,9 @@ mod tests {
 
     #[test]
     fn invalid_rules_get_s3_error_codes_and_messages() {
-        let rule_with_filter =
+        let rule_xml_with_filter =
             |inner: &str| rule_xml(&format!("<Filter>{inner}</Filter>{EXPIRE_AFTER_ONE_DAY}"));
-        let rule_with_action = |inner: &str| rule_xml(&format!("{EMPTY_FILTER}{inner}"));
+        let rule_xml_with_action = |inner: &str| rule_xml(&format!("{EMPTY_FILTER}{inner}"));
         let tag_xml = "<Tag><Key>k</Key><Value>v</Value></Tag>";
         let size_filter = "<ObjectSizeGreaterThan>5</ObjectSizeGreaterThan>";
         let abort_action = "<AbortIncompleteMultipartUpload><DaysAfterInitiation>1</DaysAfterInitiation></AbortIncompleteMultipartUpload>";
@@ -568,174 +572,178 @@ mod tests {
                 "<Rule><ID>{id}</ID><Status>Enabled</Status><Prefix>{prefix}</Prefix>{EXPIRE_AFTER_ONE_DAY}</Rule>"
             )
         };
-        let filter_rule = format!(
+        let v2_rule = format!(
             "<Rule><ID>new</ID><Status>Enabled</Status>{EMPTY_FILTER}{EXPIRE_AFTER_ONE_DAY}</Rule>"
         );
         let too_many_rules: String = (0..1001)
             .map(|id| legacy_rule(&id.to_string(), &format!("{id:04}")))
             .collect();
-        let (malformed_xml, invalid_request, invalid_argument) =
+        let (malformed_xml_code, invalid_request_code, invalid_argument_code) =
             ("MalformedXML", "InvalidRequest", "InvalidArgument");
         for (rules, code, expected_message) in [
-            (too_many_rules, malformed_xml, "1000 rules"),
+            (too_many_rules, malformed_xml_code, "1000 rules"),
             (
-                rule_with_action("").replace("<ID>a", &format!("<ID>{}", "x".repeat(256))),
-                invalid_argument,
+                rule_xml_with_action("").replace("<ID>a", &format!("<ID>{}", "x".repeat(256))),
+                invalid_argument_code,
                 "ID length should not exceed",
             ),
             (
-                filter_rule.repeat(2),
-                invalid_argument,
+                v2_rule.repeat(2),
+                invalid_argument_code,
                 "Rule ID must be unique",
             ),
             (
                 rule_xml(&format!("{EMPTY_FILTER}{EXPIRE_AFTER_ONE_DAY}"))
                     .replace("Enabled", "enabled"),
-                malformed_xml,
+                malformed_xml_code,
                 "Enabled or Disabled",
             ),
             (
                 rule_xml(EXPIRE_AFTER_ONE_DAY),
-                malformed_xml,
+                malformed_xml_code,
                 "must have a Filter",
             ),
             (
                 rule_xml(&format!("<Prefix/>{EMPTY_FILTER}{EXPIRE_AFTER_ONE_DAY}")),
-                malformed_xml,
+                malformed_xml_code,
                 "must have a Filter",
             ),
             (
-                rule_with_filter(&format!("<Prefix/>{tag_xml}")),
-                malformed_xml,
+                rule_xml_with_filter(&format!("<Prefix/>{tag_xml}")),
+                malformed_xml_code,
                 "combine several with And",
             ),
             (
-                rule_with_filter(&format!("<And>{tag_xml}</And>")),
-                malformed_xml,
+                rule_xml_with_filter(&format!("<And>{tag_xml}</And>")),
+                malformed_xml_code,
                 "two conditions",
             ),
             (
-                rule_with_filter(&format!("{tag_xml}<And>{tag_xml}{size_filter}</And>")),
-                malformed_xml,
+                rule_xml_with_filter(&format!("{tag_xml}<And>{tag_xml}{size_filter}</And>")),
+                malformed_xml_code,
                 "combine several with And",
             ),
             (
-                rule_with_filter(&format!("<And>{tag_xml}{tag_xml}</And>")),
-                invalid_request,
+                rule_xml_with_filter(&format!("<And>{tag_xml}{tag_xml}</And>")),
+                invalid_request_code,
                 "Duplicate Tag Keys",
             ),
             (
-                rule_with_filter(&format!("<Prefix>{}</Prefix>", "x".repeat(1025))),
-                invalid_request,
+                rule_xml_with_filter(&format!("<Prefix>{}</Prefix>", "x".repeat(1025))),
+                invalid_request_code,
                 "size of a prefix is 1024",
             ),
             (
-                rule_with_filter("<ObjectSizeLessThan>0</ObjectSizeLessThan>"),
-                invalid_request,
+                rule_xml_with_filter("<ObjectSizeLessThan>0</ObjectSizeLessThan>"),
+                invalid_request_code,
                 "between 1 and 1099511627776000",
             ),
             (
-                rule_with_filter("<ObjectSizeGreaterThan>-1</ObjectSizeGreaterThan>"),
-                invalid_request,
+                rule_xml_with_filter("<ObjectSizeGreaterThan>-1</ObjectSizeGreaterThan>"),
+                invalid_request_code,
                 "between 0 and",
             ),
             (
-                rule_with_filter(&format!(
+                rule_xml_with_filter(&format!(
                     "<And>{size_filter}<ObjectSizeLessThan>5</ObjectSizeLessThan></And>"
                 )),
-                invalid_request,
+                invalid_request_code,
                 "has to be a value greater than",
             ),
-            (rule_with_action(""), invalid_request, "At least one action"),
             (
-                rule_with_action("<Expiration/>"),
-                malformed_xml,
+                rule_xml_with_action(""),
+                invalid_request_code,
+                "At least one action",
+            ),
+            (
+                rule_xml_with_action("<Expiration/>"),
+                malformed_xml_code,
                 "one of Days",
             ),
             (
-                rule_with_action(
+                rule_xml_with_action(
                     &EXPIRE_AFTER_ONE_DAY
                         .replace("</Days>", "</Days><Date>2030-01-02T00:00:00Z</Date>"),
                 ),
-                malformed_xml,
+                malformed_xml_code,
                 "one of Days",
             ),
             (
-                rule_with_action(
+                rule_xml_with_action(
                     &delete_marker_action
                         .replace("</Exp", "<Days>1</Days></Exp")
                         .replacen("<Days>1</Days>", "", 1),
                 ),
-                malformed_xml,
+                malformed_xml_code,
                 "one of Days",
             ),
             (
-                rule_with_action(&EXPIRE_AFTER_ONE_DAY.replace('1', "0")),
-                invalid_argument,
+                rule_xml_with_action(&EXPIRE_AFTER_ONE_DAY.replace('1', "0")),
+                invalid_argument_code,
                 "'Days' for Expiration action must be a positive integer",
             ),
             (
-                rule_with_action("<Expiration><Date>2030-01-02T00:00:01Z</Date></Expiration>"),
-                invalid_argument,
+                rule_xml_with_action("<Expiration><Date>2030-01-02T00:00:01Z</Date></Expiration>"),
+                invalid_argument_code,
                 "'Date' must be at midnight GMT",
             ),
             (
                 rule_xml(&format!("<Filter>{tag_xml}</Filter>{delete_marker_action}")),
-                invalid_request,
+                invalid_request_code,
                 "ExpiredObjectDeleteMarker cannot be specified with Tags.",
             ),
             (
                 rule_xml(&format!(
                     "<Filter>{size_filter}</Filter>{delete_marker_action}"
                 )),
-                invalid_request,
+                invalid_request_code,
                 "with Object Size.",
             ),
             (
                 rule_xml(&format!("<Filter>{tag_xml}</Filter>{abort_action}")),
-                invalid_request,
+                invalid_request_code,
                 "AbortIncompleteMultipartUpload cannot be specified with Tags.",
             ),
             (
-                rule_with_action(&abort_action.replace('1', "0")),
-                invalid_argument,
+                rule_xml_with_action(&abort_action.replace('1', "0")),
+                invalid_argument_code,
                 "'DaysAfterInitiation' for AbortIncomplete",
             ),
             (
-                rule_with_action(
+                rule_xml_with_action(
                     "<NoncurrentVersionExpiration><NewerNoncurrentVersions>1</NewerNoncurrentVersions></NoncurrentVersionExpiration>",
                 ),
-                malformed_xml,
+                malformed_xml_code,
                 "NoncurrentDays",
             ),
             (
-                rule_with_action(
+                rule_xml_with_action(
                     "<NoncurrentVersionExpiration><NoncurrentDays>0</NoncurrentDays></NoncurrentVersionExpiration>",
                 ),
-                invalid_argument,
+                invalid_argument_code,
                 "'NoncurrentDays' for NoncurrentVersionExpiration action must be a positive \
                  integer",
             ),
             (
-                rule_with_action(
+                rule_xml_with_action(
                     "<Transition><Days>30</Days><StorageClass>GLACIER</StorageClass></Transition>",
                 ),
                 "InvalidStorageClass",
                 "transition to GLACIER",
             ),
             (
-                format!("{}{filter_rule}", legacy_rule("a", "")),
-                invalid_request,
+                format!("{}{v2_rule}", legacy_rule("a", "")),
+                invalid_request_code,
                 "Filter element can only be used in Lifecycle V2.",
             ),
             (
-                format!("{filter_rule}{}", legacy_rule("a", "")),
-                invalid_request,
+                format!("{v2_rule}{}", legacy_rule("a", "")),
+                invalid_request_code,
                 "Base level prefix cannot be used",
             ),
             (
                 format!("{}{}", legacy_rule("a", "a/b"), legacy_rule("b", "a/")),
-                invalid_request,
+                invalid_request_code,
                 "overlapping prefixes 'a/' and 'a/b'",
             ),
         ] {

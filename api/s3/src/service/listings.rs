@@ -14,7 +14,9 @@ use s3s::dto::{
 };
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_metadata_client::api::{ListEntry, ListPage, UploadView};
-use tenfour_ops::attributes::{STANDARD_STORAGE_CLASS, STORAGE_CLASS_HEADER, encryption, split};
+use tenfour_ops::attributes::{
+    STANDARD_STORAGE_CLASS, STORAGE_CLASS_HEADER, encryption, split_attributes,
+};
 use tenfour_ops::encryption::check_checksum_access;
 use tenfour_ops::listing::{self, PageRequest};
 use tenfour_ops::{upload, upload_listing};
@@ -85,7 +87,7 @@ fn to_response_page(
                 modified_ms,
                 checksums,
             } => (key, size, etag, modified_ms, checksums, None),
-            ListEntry::ObjectInClass {
+            ListEntry::ObjectWithStorageClass {
                 key,
                 size,
                 etag,
@@ -109,7 +111,9 @@ fn to_response_page(
                 storage_class.unwrap_or_else(|| STANDARD_STORAGE_CLASS.to_owned()),
             )),
             checksum_type: translate::listed_checksum_type(object_etag, &checksums),
-            checksum_algorithm: non_empty(checksums.into_iter().map(algorithm_to_dto).collect()),
+            checksum_algorithm: none_if_empty(
+                checksums.into_iter().map(algorithm_to_dto).collect(),
+            ),
             owner: owner.cloned(),
             ..Object::default()
         });
@@ -117,11 +121,11 @@ fn to_response_page(
     response_page
 }
 
-pub(super) fn non_empty_string(value: Option<&String>) -> Option<String> {
+pub(super) fn clone_if_non_empty(value: Option<&String>) -> Option<String> {
     value.filter(|text| !text.is_empty()).cloned()
 }
 
-pub(super) fn non_empty<T>(list: Vec<T>) -> Option<Vec<T>> {
+pub(super) fn none_if_empty<T>(list: Vec<T>) -> Option<Vec<T>> {
     (!list.is_empty()).then_some(list)
 }
 
@@ -136,14 +140,14 @@ impl Operations {
         let limit = translate::parse_list_limit(input.max_keys, "max-keys").map_err(to_s3_error)?;
         let page_request = PageRequest {
             prefix: input.prefix.clone().unwrap_or_default(),
-            delimiter: non_empty_string(input.delimiter.as_ref()),
-            start_after: non_empty_string(input.marker.as_ref()),
+            delimiter: clone_if_non_empty(input.delimiter.as_ref()),
+            start_after: clone_if_non_empty(input.marker.as_ref()),
             limit,
         };
         let page = listing::list_page(&*self.backend, &access, &page_request)
             .await
             .map_err(to_s3_error)?;
-        let owner = self.bucket_owner(&access).await?;
+        let owner = self.resolve_bucket_owner(&access).await?;
         let response_page = to_response_page(page, key_encoding, Some(&owner));
         Ok(S3Response::new(ListObjectsOutput {
             name: Some(input.bucket),
@@ -152,8 +156,8 @@ impl Operations {
             max_keys: i32::try_from(limit).ok(),
             is_truncated: Some(response_page.next_marker.is_some()),
             next_marker: key_encoding.encode_optional(response_page.next_marker.as_ref()),
-            contents: non_empty(response_page.contents),
-            common_prefixes: non_empty(response_page.prefixes),
+            contents: none_if_empty(response_page.contents),
+            common_prefixes: none_if_empty(response_page.prefixes),
             delimiter: key_encoding.encode_optional(input.delimiter.as_ref()),
             encoding_type: input.encoding_type,
             request_charged: None,
@@ -180,11 +184,11 @@ impl Operations {
                     "The continuation token provided is incorrect",
                 ))
             })?),
-            None => non_empty_string(input.start_after.as_ref()),
+            None => clone_if_non_empty(input.start_after.as_ref()),
         };
         let page_request = PageRequest {
             prefix: input.prefix.clone().unwrap_or_default(),
-            delimiter: non_empty_string(input.delimiter.as_ref()),
+            delimiter: clone_if_non_empty(input.delimiter.as_ref()),
             start_after,
             limit,
         };
@@ -192,7 +196,7 @@ impl Operations {
             .await
             .map_err(to_s3_error)?;
         let owner = if input.fetch_owner == Some(true) {
-            Some(self.bucket_owner(&access).await?)
+            Some(self.resolve_bucket_owner(&access).await?)
         } else {
             None
         };
@@ -209,8 +213,8 @@ impl Operations {
                 .next_marker
                 .as_deref()
                 .map(listing::encode_token),
-            contents: non_empty(response_page.contents),
-            common_prefixes: non_empty(response_page.prefixes),
+            contents: none_if_empty(response_page.contents),
+            common_prefixes: none_if_empty(response_page.prefixes),
             delimiter: key_encoding.encode_optional(input.delimiter.as_ref()),
             encoding_type: input.encoding_type,
             start_after: key_encoding.encode_optional(input.start_after.as_ref()),
@@ -218,7 +222,7 @@ impl Operations {
         }))
     }
 
-    async fn bucket_owner(
+    async fn resolve_bucket_owner(
         &self,
         access_request: &tenfour_ops::requester::AccessRequest,
     ) -> S3Result<Owner> {
@@ -242,7 +246,7 @@ impl Operations {
         let are_acls_enabled = bucket.is_some_and(|bucket| {
             tenfour_ops::stored_acls::are_enabled(&config.bucket_settings(bucket.id))
         });
-        let (_, attributes) = split(upload.headers.clone());
+        let (_, attributes) = split_attributes(upload.headers.clone());
         attributes
             .owner()
             .filter(|_| are_acls_enabled)
@@ -251,7 +255,11 @@ impl Operations {
 
     /// Returns the user who started an upload, or `owner` if the upload's headers record no
     /// initiator.
-    fn initiator(&self, upload_headers: &tenfour_types::Headers, owner: &Owner) -> Initiator {
+    fn upload_initiator(
+        &self,
+        upload_headers: &tenfour_types::Headers,
+        owner: &Owner,
+    ) -> Initiator {
         let Owner { id, display_name } = upload::initiator_id(upload_headers)
             .map_or_else(|| owner.clone(), |id| self.user_dto(&id));
         Initiator { id, display_name }
@@ -266,22 +274,22 @@ impl Operations {
         let key_encoding = KeyEncoding::new(input.encoding_type.as_ref())?;
         let limit =
             translate::parse_list_limit(input.max_uploads, "max-uploads").map_err(to_s3_error)?;
-        let upload_id_marker_text = non_empty_string(input.upload_id_marker.as_ref());
+        let upload_id_marker_text = clone_if_non_empty(input.upload_id_marker.as_ref());
         let upload_id_marker = upload_id_marker_text
             .map(|text| translate::parse_upload_id(&text))
             .transpose()
             .map_err(to_s3_error)?;
         let page_request = upload_listing::UploadsRequest {
             prefix: input.prefix.clone().unwrap_or_default(),
-            delimiter: non_empty_string(input.delimiter.as_ref()),
-            start_after: non_empty_string(input.key_marker.as_ref())
+            delimiter: clone_if_non_empty(input.delimiter.as_ref()),
+            start_after: clone_if_non_empty(input.key_marker.as_ref())
                 .map(|key| (key, upload_id_marker)),
             limit,
         };
         let page = upload_listing::list(&*self.backend, &access, &page_request)
             .await
             .map_err(to_s3_error)?;
-        let owner = self.bucket_owner(&access).await?;
+        let owner = self.resolve_bucket_owner(&access).await?;
         let uploads = page
             .uploads
             .into_iter()
@@ -290,7 +298,7 @@ impl Operations {
             key: Some(key_encoding.encode(&upload.key)),
             upload_id: Some(upload.upload.to_string()),
             initiated: Some(timestamp_to_dto(upload.created_ms)),
-            initiator: Some(self.initiator(&upload.headers, &owner)),
+            initiator: Some(self.upload_initiator(&upload.headers, &owner)),
             owner: Some(owner),
             storage_class: Some(StorageClass::from(
                 upload
@@ -310,8 +318,8 @@ impl Operations {
         let next_marker = page.next_marker.as_ref();
         Ok(S3Response::new(ListMultipartUploadsOutput {
             bucket: Some(input.bucket),
-            uploads: non_empty(uploads.collect()),
-            common_prefixes: non_empty(prefixes.collect()),
+            uploads: none_if_empty(uploads.collect()),
+            common_prefixes: none_if_empty(prefixes.collect()),
             is_truncated: Some(next_marker.is_some()),
             next_key_marker: next_marker.map(|(key, _)| key_encoding.encode(key)),
             next_upload_id_marker: next_marker
@@ -357,7 +365,7 @@ impl Operations {
         let owner = self.upload_owner(
             &access,
             &parts_page.upload,
-            &self.bucket_owner(&access).await?,
+            &self.resolve_bucket_owner(&access).await?,
         );
         let (abort_date, abort_rule_id) = self
             .abort_date_and_rule(&access, &key, parts_page.upload.created_ms)
@@ -390,12 +398,12 @@ impl Operations {
             bucket: Some(input.bucket),
             key: if_valid_in_xml(&input.key),
             upload_id: Some(input.upload_id),
-            parts: non_empty(parts.collect()),
+            parts: none_if_empty(parts.collect()),
             is_truncated: Some(parts_page.has_more),
             next_part_number_marker: last_part_number,
             part_number_marker: input.part_number_marker.or(Some(0)),
             max_parts: i32::try_from(limit).ok(),
-            initiator: Some(self.initiator(&parts_page.upload.headers, &owner)),
+            initiator: Some(self.upload_initiator(&parts_page.upload.headers, &owner)),
             owner: Some(owner),
             storage_class: Some(StorageClass::from(storage_class)),
             checksum_algorithm: parts_page

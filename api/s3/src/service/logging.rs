@@ -20,7 +20,7 @@ use tenfour_ops::{OpError, buckets, condition_keys, now_ms};
 
 /// Maximum length of `TargetPrefix`. The limit leaves space in a log object's key for the timestamp
 /// that follows the prefix.
-const PREFIX_BYTES_MAX: usize = 800;
+const TARGET_PREFIX_BYTES_MAX: usize = 800;
 
 impl Operations {
     /// Returns the bucket's logging configuration, which is empty if logging is disabled.
@@ -29,12 +29,12 @@ impl Operations {
         request: S3Request<GetBucketLoggingInput>,
     ) -> S3Result<S3Response<GetBucketLoggingOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let settings = buckets::settings(&*self.backend, &access)
+        let settings = buckets::authorized_settings(&*self.backend, &access)
             .await
             .map_err(to_s3_error)?;
-        let target = LogTarget::from_settings(&settings).and_then(|target| (*target).clone());
+        let log_target = LogTarget::from_settings(&settings).and_then(|target| (*target).clone());
         Ok(S3Response::new(GetBucketLoggingOutput {
-            logging_enabled: target.map(target_to_dto),
+            logging_enabled: log_target.map(log_target_to_dto),
         }))
     }
 
@@ -46,14 +46,15 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let document = match request.input.bucket_logging_status.logging_enabled {
             Some(logging) => {
-                let target = parse_target(logging).map_err(to_s3_error)?;
+                let log_target = parse_log_target(logging).map_err(to_s3_error)?;
                 let config = self.backend.refresh_config().await.map_err(to_s3_error)?;
-                check_target(&config, &access, &target, &self.region).map_err(to_s3_error)?;
-                Some(serde_json::to_string(&target).unwrap_or_default())
+                check_log_target(&config, &access, &log_target, &self.region)
+                    .map_err(to_s3_error)?;
+                Some(serde_json::to_string(&log_target).unwrap_or_default())
             }
             None => None,
         };
-        let current_settings = buckets::settings(&*self.backend, &access)
+        let current_settings = buckets::authorized_settings(&*self.backend, &access)
             .await
             .map_err(to_s3_error)?;
         if document.is_some() || current_settings.documents.contains_key(LOGGING_DOCUMENT) {
@@ -83,7 +84,7 @@ impl Operations {
 /// The root user owns the buckets of all IAM users, so the same-owner check alone would let one
 /// team write into another team's bucket. Therefore, either the target must also grant writes to
 /// the logging service, or the requester must be allowed to write the log objects.
-fn check_target(
+fn check_log_target(
     config: &Config,
     access_request: &AccessRequest,
     target: &LogTarget,
@@ -100,13 +101,13 @@ fn check_target(
             "The owner for the bucket to be logged and the target bucket must be the same.",
         ));
     }
-    let key = target.generate_key(&source_bucket.name, region, now_ms());
-    let key = key
+    let sample_log_key = target.generate_key(&source_bucket.name, region, now_ms());
+    let sample_log_key = sample_log_key
         .ok_or_else(|| invalid_target_error("TargetPrefix does not produce valid object keys."))?;
     let log_write_request = access_request
         .requester()
         .access_request(target_bucket.name.clone(), None)
-        .for_actions(&[PUT_OBJECT], Some(key.as_str()));
+        .for_actions(&[PUT_OBJECT], Some(sample_log_key.as_str()));
     // Drop the condition keys derived from this request's headers, since they do not apply to the
     // log objects.
     let log_write_request = log_write_request.replacing_condition_keys(
@@ -118,7 +119,8 @@ fn check_target(
         ],
         condition_keys::from_operation("PutObject"),
     );
-    match LogDeliveryDecision::evaluate(config, &source_bucket.name, target_bucket, &key) {
+    match LogDeliveryDecision::evaluate(config, &source_bucket.name, target_bucket, &sample_log_key)
+    {
         LogDeliveryDecision::Denied => Err(invalid_target_error(
             "The policy of the target bucket denies s3:PutObject to logging.s3.amazonaws.com.",
         )),
@@ -132,7 +134,7 @@ fn check_target(
     }
 }
 
-fn parse_target(logging: LoggingEnabled) -> Result<LogTarget, Rejection> {
+fn parse_log_target(logging: LoggingEnabled) -> Result<LogTarget, Rejection> {
     if logging
         .target_grants
         .is_some_and(|grants| !grants.is_empty())
@@ -141,7 +143,7 @@ fn parse_target(logging: LoggingEnabled) -> Result<LogTarget, Rejection> {
             "TargetGrants (use a policy on the target bucket to control who can read the logs)",
         ));
     }
-    if logging.target_prefix.len() > PREFIX_BYTES_MAX {
+    if logging.target_prefix.len() > TARGET_PREFIX_BYTES_MAX {
         return Err(custom_rejection(
             "InvalidArgument",
             400,
@@ -185,10 +187,10 @@ fn parse_target(logging: LoggingEnabled) -> Result<LogTarget, Rejection> {
     })
 }
 
-fn target_to_dto(target: LogTarget) -> LoggingEnabled {
-    let partitioned_format = |source| TargetObjectKeyFormat {
+fn log_target_to_dto(target: LogTarget) -> LoggingEnabled {
+    let partitioned_format = |date_source| TargetObjectKeyFormat {
         partitioned_prefix: Some(PartitionedPrefix {
-            partition_date_source: Some(PartitionDateSource::from_static(source)),
+            partition_date_source: Some(PartitionDateSource::from_static(date_source)),
         }),
         simple_prefix: None,
     };

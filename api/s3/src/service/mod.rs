@@ -293,27 +293,27 @@ impl S3 for Operations {
         get_bucket_encryption = on_get_bucket_encryption(): GetBucketEncryptionInput -> GetBucketEncryptionOutput;
         put_bucket_encryption = on_put_bucket_encryption(): PutBucketEncryptionInput -> PutBucketEncryptionOutput;
         delete_bucket_encryption = on_delete_bucket_encryption(): DeleteBucketEncryptionInput -> DeleteBucketEncryptionOutput;
-        get_bucket_website = error_response(settings::NO_WEBSITE): GetBucketWebsiteInput -> GetBucketWebsiteOutput;
+        get_bucket_website = error_response(settings::NO_SUCH_WEBSITE_ERROR): GetBucketWebsiteInput -> GetBucketWebsiteOutput;
         put_bucket_website = error_response(settings::WEBSITES_UNSUPPORTED): PutBucketWebsiteInput -> PutBucketWebsiteOutput;
         delete_bucket_website = empty_response(): DeleteBucketWebsiteInput -> DeleteBucketWebsiteOutput;
         get_bucket_replication = on_get_bucket_replication(): GetBucketReplicationInput -> GetBucketReplicationOutput;
         put_bucket_replication = on_put_bucket_replication(): PutBucketReplicationInput -> PutBucketReplicationOutput;
         delete_bucket_replication = on_delete_bucket_replication(): DeleteBucketReplicationInput -> DeleteBucketReplicationOutput;
         list_bucket_analytics_configurations = empty_response(): ListBucketAnalyticsConfigurationsInput -> ListBucketAnalyticsConfigurationsOutput;
-        get_bucket_analytics_configuration = error_response(settings::NO_CONFIGURATION): GetBucketAnalyticsConfigurationInput -> GetBucketAnalyticsConfigurationOutput;
+        get_bucket_analytics_configuration = error_response(settings::NO_SUCH_CONFIGURATION_ERROR): GetBucketAnalyticsConfigurationInput -> GetBucketAnalyticsConfigurationOutput;
         put_bucket_analytics_configuration = error_response(settings::REPORTS_UNSUPPORTED): PutBucketAnalyticsConfigurationInput -> PutBucketAnalyticsConfigurationOutput;
-        delete_bucket_analytics_configuration = error_response(settings::NO_CONFIGURATION): DeleteBucketAnalyticsConfigurationInput -> DeleteBucketAnalyticsConfigurationOutput;
+        delete_bucket_analytics_configuration = error_response(settings::NO_SUCH_CONFIGURATION_ERROR): DeleteBucketAnalyticsConfigurationInput -> DeleteBucketAnalyticsConfigurationOutput;
         list_bucket_intelligent_tiering_configurations = empty_response(): ListBucketIntelligentTieringConfigurationsInput -> ListBucketIntelligentTieringConfigurationsOutput;
-        get_bucket_intelligent_tiering_configuration = error_response(settings::NO_CONFIGURATION): GetBucketIntelligentTieringConfigurationInput -> GetBucketIntelligentTieringConfigurationOutput;
+        get_bucket_intelligent_tiering_configuration = error_response(settings::NO_SUCH_CONFIGURATION_ERROR): GetBucketIntelligentTieringConfigurationInput -> GetBucketIntelligentTieringConfigurationOutput;
         put_bucket_intelligent_tiering_configuration = error_response(settings::REPORTS_UNSUPPORTED): PutBucketIntelligentTieringConfigurationInput -> PutBucketIntelligentTieringConfigurationOutput;
-        delete_bucket_intelligent_tiering_configuration = error_response(settings::NO_CONFIGURATION): DeleteBucketIntelligentTieringConfigurationInput -> DeleteBucketIntelligentTieringConfigurationOutput;
+        delete_bucket_intelligent_tiering_configuration = error_response(settings::NO_SUCH_CONFIGURATION_ERROR): DeleteBucketIntelligentTieringConfigurationInput -> DeleteBucketIntelligentTieringConfigurationOutput;
         list_bucket_inventory_configurations = empty_response(): ListBucketInventoryConfigurationsInput -> ListBucketInventoryConfigurationsOutput;
-        get_bucket_inventory_configuration = error_response(settings::NO_CONFIGURATION): GetBucketInventoryConfigurationInput -> GetBucketInventoryConfigurationOutput;
+        get_bucket_inventory_configuration = error_response(settings::NO_SUCH_CONFIGURATION_ERROR): GetBucketInventoryConfigurationInput -> GetBucketInventoryConfigurationOutput;
         put_bucket_inventory_configuration = error_response(settings::REPORTS_UNSUPPORTED): PutBucketInventoryConfigurationInput -> PutBucketInventoryConfigurationOutput;
-        delete_bucket_inventory_configuration = error_response(settings::NO_CONFIGURATION): DeleteBucketInventoryConfigurationInput -> DeleteBucketInventoryConfigurationOutput;
+        delete_bucket_inventory_configuration = error_response(settings::NO_SUCH_CONFIGURATION_ERROR): DeleteBucketInventoryConfigurationInput -> DeleteBucketInventoryConfigurationOutput;
         list_bucket_metrics_configurations = empty_response(): ListBucketMetricsConfigurationsInput -> ListBucketMetricsConfigurationsOutput;
-        get_bucket_metrics_configuration = error_response(settings::NO_CONFIGURATION): GetBucketMetricsConfigurationInput -> GetBucketMetricsConfigurationOutput;
+        get_bucket_metrics_configuration = error_response(settings::NO_SUCH_CONFIGURATION_ERROR): GetBucketMetricsConfigurationInput -> GetBucketMetricsConfigurationOutput;
         put_bucket_metrics_configuration = error_response(settings::REPORTS_UNSUPPORTED): PutBucketMetricsConfigurationInput -> PutBucketMetricsConfigurationOutput;
-        delete_bucket_metrics_configuration = error_response(settings::NO_CONFIGURATION): DeleteBucketMetricsConfigurationInput -> DeleteBucketMetricsConfigurationOutput;
+        delete_bucket_metrics_configuration = error_response(settings::NO_SUCH_CONFIGURATION_ERROR): DeleteBucketMetricsConfigurationInput -> DeleteBucketMetricsConfigurationOutput;
     }
 }

@@ -24,7 +24,7 @@ impl Operations {
         request: S3Request<GetBucketNotificationConfigurationInput>,
     ) -> S3Result<S3Response<GetBucketNotificationConfigurationOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let settings = buckets::settings(&*self.backend, &access)
+        let settings = buckets::authorized_settings(&*self.backend, &access)
             .await
             .map_err(to_s3_error)?;
         let notification_rules = settings
@@ -57,7 +57,7 @@ impl Operations {
             .check()
             .map_err(|error| to_s3_error(invalid_argument(error.to_string())))?;
         let target_names = self
-            .resolve_targets(&notification_rules)
+            .resolve_event_targets(&notification_rules)
             .map_err(to_s3_error)?;
         if input.skip_destination_validation != Some(true) {
             let request_id = request
@@ -85,7 +85,7 @@ impl Operations {
 
     /// Returns the distinct names of the event targets that the rules refer to. Fails if any target
     /// is not in the gateway's configuration.
-    fn resolve_targets(
+    fn resolve_event_targets(
         &self,
         notification_rules: &NotificationRules,
     ) -> Result<BTreeSet<String>, Rejection> {
@@ -109,7 +109,7 @@ impl Operations {
 
     async fn send_test_event(
         &self,
-        target: &str,
+        target_name: &str,
         bucket: &str,
         request_id: &str,
     ) -> Result<(), Rejection> {
@@ -124,10 +124,13 @@ impl Operations {
         let send_result = self
             .backend
             .event_targets()
-            .send(target, bucket, event.to_string().into())
+            .send(target_name, bucket, event.to_string().into())
             .await;
         send_result.map_err(|error| {
-            destination_error(target, &format!("failed to deliver a test event: {error}"))
+            destination_error(
+                target_name,
+                &format!("failed to deliver a test event: {error}"),
+            )
         })
     }
 }

@@ -27,7 +27,7 @@ use tenfour_ops::delete::{self, DeleteOutcome, Deletion};
 use tenfour_ops::encryption::request_headers::COPY_SOURCE_KEY_HEADERS;
 use tenfour_ops::encryption::{WriteEncryption, bucket_default};
 use tenfour_ops::requester::AccessRequest;
-use tenfour_ops::transfer::{AccessError, Authorize as _, Destination, ReadRange};
+use tenfour_ops::transfer::{AccessError, Authorize as _, ReadRange, WriteDestination};
 use tenfour_ops::{OpError, actions, attributes, condition_keys, reading, retention};
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{Attributes, Manifest};
@@ -38,7 +38,7 @@ impl Operations {
         request: S3Request<PutObjectInput>,
     ) -> S3Result<S3Response<PutObjectOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let _permit = self.acquire_upload_permit(&access)?;
+        let _permit = self.acquire_anonymous_upload_permit(&access)?;
         let mut object_headers =
             stored_headers(canonical_headers(&request)).map_err(to_s3_error)?;
         if attributes::requests_object_lock(&object_headers) {
@@ -47,7 +47,7 @@ impl Operations {
         retention::validate_lock_headers(&*self.backend, &access, &object_headers)
             .await
             .map_err(to_s3_error)?;
-        self.apply_acl(&access, canonical_headers(&request), &mut object_headers)
+        self.add_acl_to_stored_headers(&access, canonical_headers(&request), &mut object_headers)
             .await?;
         let requested_encryption =
             self.requested_encryption(&request.extensions, canonical_headers(&request))?;
@@ -55,18 +55,21 @@ impl Operations {
             .await
             .map_err(to_s3_error)?;
         encryption.add_to_headers(&mut object_headers);
-        if let Some(replica) = self.replica(&request.extensions, &access).await? {
+        if let Some(replica) = self
+            .checked_replica_identity(&request.extensions, &access)
+            .await?
+        {
             replica.add_to_headers(&mut object_headers);
         }
         let (key, precondition) = (
             translate::parse_key(&request.input.key).map_err(to_s3_error)?,
             parse_precondition(&request.input)?,
         );
-        let access_request =
-            reading::with_conditional_access(&*self.backend, &access, &key, &precondition)
+        let conditional_access_request =
+            reading::with_precondition_permission(&*self.backend, &access, &key, &precondition)
                 .await
                 .map_err(to_s3_error)?;
-        let destination = Destination::Object {
+        let destination = WriteDestination::Object {
             key,
             headers: object_headers,
             precondition,
@@ -77,9 +80,9 @@ impl Operations {
             &[DEFAULT_CHECKSUM]
         };
         let (put_result, mut response_headers) = self
-            .store(
+            .store_body(
                 &request,
-                &access_request,
+                &conditional_access_request,
                 (destination, &encryption),
                 default_checksum_kinds,
             )
@@ -87,7 +90,7 @@ impl Operations {
         response_headers.extend(to_header_map(encryption.response_headers()));
         self.add_expiration_header_for_put(
             &mut response_headers,
-            &access_request,
+            &conditional_access_request,
             &request,
             put_result.modified_ms,
         );
@@ -112,9 +115,14 @@ impl Operations {
     ) -> S3Result<S3Response<DeleteObjectOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
         let input = request.input;
-        if let Some(replica) = self.replica(&request.extensions, &access).await? {
+        if let Some(replica) = self
+            .checked_replica_identity(&request.extensions, &access)
+            .await?
+        {
             let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
-            let version_id = replica.add_marker(&*self.backend, &access, &key).await;
+            let version_id = replica
+                .commit_delete_marker(&*self.backend, &access, &key)
+                .await;
             return Ok(S3Response::new(DeleteObjectOutput {
                 delete_marker: Some(true),
                 version_id: Some(version_id.map_err(to_s3_error)?),
@@ -126,7 +134,7 @@ impl Operations {
             version: translate::parse_version_id(input.version_id.as_deref())
                 .map_err(to_s3_error)?,
             conditions: DeleteConditions {
-                object: translate::parse_precondition(input.if_match.as_ref(), None)
+                object: translate::parse_write_precondition(input.if_match.as_ref(), None)
                     .map_err(to_s3_error)?,
                 modified_s: input
                     .if_match_last_modified_time
@@ -170,7 +178,7 @@ impl Operations {
             match parse_deletion(&identifier, bypass_governance) {
                 Ok(_)
                     if access.requester().is_anonymous()
-                        && !self.may_delete(&access, &identifier) =>
+                        && !self.is_delete_allowed_by_cached_config(&access, &identifier) =>
                 {
                     failures.push(to_delete_error(&identifier, AccessError::Denied.into()));
                 }
@@ -194,10 +202,10 @@ impl Operations {
             }
         }
         let non_empty = |list: Vec<DeletedObject>| (!list.is_empty()).then_some(list);
-        let errors = (!failures.is_empty()).then_some(failures);
+        let error_entries = (!failures.is_empty()).then_some(failures);
         Ok(S3Response::new(DeleteObjectsOutput {
             deleted: non_empty(deleted_objects),
-            errors,
+            errors: error_entries,
             request_charged: None,
         }))
     }
@@ -210,7 +218,7 @@ impl Operations {
         reject_transient_checksums(&request.headers).map_err(to_s3_error)?;
         let input = &request.input;
         let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
-        let conditions = translate::parse_conditions(
+        let conditions = translate::parse_read_conditions(
             input.copy_source_if_match.as_ref(),
             input.copy_source_if_none_match.as_ref(),
             input.copy_source_if_modified_since.clone(),
@@ -254,7 +262,8 @@ impl Operations {
             || copy_source.version.is_some();
         let has_changes =
             has_changes || requested_encryption.is_some() || input.checksum_algorithm.is_some();
-        let is_self_copy = copy_source.key == key && copy_source.access.bucket() == access.bucket();
+        let is_self_copy =
+            copy_source.key == key && copy_source.read_access_request.bucket() == access.bucket();
         // A copy onto itself must change something. As in S3, a bucket's default encryption counts
         // as a change.
         if !has_changes
@@ -286,16 +295,20 @@ impl Operations {
             .resolve_bucket(&*self.backend)
             .await
             .map_err(to_s3_error)?;
-        let access_request =
-            reading::with_conditional_access(&*self.backend, &access_request, &key, &precondition)
-                .await
-                .map_err(to_s3_error)?;
+        let access_request = reading::with_precondition_permission(
+            &*self.backend,
+            &access_request,
+            &key,
+            &precondition,
+        )
+        .await
+        .map_err(to_s3_error)?;
         let mut object_headers =
             stored_headers(canonical_headers(&request)).map_err(to_s3_error)?;
         retention::validate_lock_headers(&*self.backend, &access_request, &object_headers)
             .await
             .map_err(to_s3_error)?;
-        self.apply_acl(
+        self.add_acl_to_stored_headers(
             &access_request,
             canonical_headers(&request),
             &mut object_headers,
@@ -306,11 +319,11 @@ impl Operations {
                 .await
                 .map_err(to_s3_error)?;
         encryption.add_to_headers(&mut object_headers);
-        let (new_headers, new_attributes) = attributes::split(object_headers);
+        let (new_headers, new_attributes) = attributes::split_attributes(object_headers);
         let requested_checksum =
             translate::parse_upload_checksum(input.checksum_algorithm.as_ref(), None)
                 .map_err(to_s3_error)?;
-        let build_target = |manifest: &Manifest, source_attributes: &Attributes| {
+        let build_copy_target = |manifest: &Manifest, source_attributes: &Attributes| {
             let source_checksum_kind = manifest.checksums.first().map(|checksum| checksum.kind);
             let checksum_kind = requested_checksum
                 .map(|(kind, _)| kind)
@@ -351,7 +364,7 @@ impl Operations {
                     ..new_attributes
                 },
             );
-            let destination = Destination::Object {
+            let destination = WriteDestination::Object {
                 key: key.clone(),
                 headers,
                 precondition,
@@ -368,7 +381,7 @@ impl Operations {
                 &copy_source,
                 &access_request,
                 &encryption,
-                build_target,
+                build_copy_target,
             )
             .await;
         let (put_result, source_version_id) = copy_result.map_err(to_s3_error)?;
@@ -391,14 +404,18 @@ impl Operations {
         };
         let mut headers = headers::transport_headers(put_result.transports);
         headers.extend(to_header_map(encryption.response_headers()));
-        headers.extend(self.expiration_headers(&access_request, &key).await);
+        headers.extend(self.look_up_expiration_headers(&access_request, &key).await);
         Ok(S3Response::with_headers(output, headers))
     }
 
     /// Returns whether the cached policies allow a deletion. Anonymous requests are checked with
     /// this before [`delete::delete_many`], which may query the metadata service for each denied
     /// key, so that they cannot overload that service.
-    fn may_delete(&self, access_request: &AccessRequest, identifier: &ObjectIdentifier) -> bool {
+    fn is_delete_allowed_by_cached_config(
+        &self,
+        access_request: &AccessRequest,
+        identifier: &ObjectIdentifier,
+    ) -> bool {
         let actions = actions::for_operation("DeleteObject", identifier.version_id.is_some())
             .unwrap_or_default();
         let access_request = access_request
@@ -422,15 +439,15 @@ impl Operations {
             actions::for_operation("GetObjectTagging", copy_source.version.is_some())
                 .unwrap_or_default();
         let source_access_request = copy_source
-            .access
-            .with_object(Some(source_attributes.clone()));
+            .read_access_request
+            .with_object_attributes(Some(source_attributes.clone()));
         // The tags are written to the new object, so authorize that without the attributes of any
         // object that it replaces.
         read_actions
             .iter()
             .all(|action| source_access_request.also_allows(&config, action))
             && access_request
-                .with_object(None)
+                .with_object_attributes(None)
                 .also_allows(&config, "s3:PutObjectTagging")
     }
 }
@@ -459,7 +476,7 @@ pub(super) fn parse_copy_source<T>(
     );
     let access_request = access_request.with_separate_audit_entry(version_id.as_deref());
     Ok(CopySourceSpec {
-        access: access_request
+        read_access_request: access_request
             .for_actions(actions, Some(key))
             .with_condition_keys(condition_keys::from_version(version_id.as_deref())),
         key: translate::parse_key(key).map_err(to_s3_error)?,
@@ -471,7 +488,7 @@ pub(super) fn parse_copy_source<T>(
 }
 
 fn parse_precondition(input: &PutObjectInput) -> S3Result<Precondition> {
-    translate::parse_precondition(input.if_match.as_ref(), input.if_none_match.as_ref())
+    translate::parse_write_precondition(input.if_match.as_ref(), input.if_none_match.as_ref())
         .map_err(to_s3_error)
 }
 
@@ -524,15 +541,15 @@ fn to_deleted_object(
 
 fn to_delete_error(identifier: &ObjectIdentifier, error: Rejection) -> s3s::dto::Error {
     let key = identifier.key.as_str();
-    let (echoed_key, message) = (if_valid_in_xml(key), error.message());
+    let (xml_safe_key, message) = (if_valid_in_xml(key), error.message());
     let message_with_key = || format!("{message} (key, URL-encoded: {})", percent_encode(key));
     s3s::dto::Error {
-        message: Some(if echoed_key.is_some() {
+        message: Some(if xml_safe_key.is_some() {
             message.to_owned()
         } else {
             message_with_key()
         }),
-        key: echoed_key,
+        key: xml_safe_key,
         code: Some(error.code().to_owned()),
         version_id: identifier.version_id.clone(),
     }

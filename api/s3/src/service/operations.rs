@@ -36,7 +36,7 @@ pub struct Operations {
     pub(super) domain: Option<Arc<str>>,
     pub(super) is_tls: bool,
     pub(super) copy_limiter: Arc<CopyLimiter>,
-    pub(super) token_service: Arc<TokenService>,
+    pub(super) rdma_token_service: Arc<TokenService>,
     pub(super) lifecycle_cache: Arc<RulesCache>,
     anonymous_upload_permits: Arc<Semaphore>,
 }
@@ -57,7 +57,7 @@ impl Operations {
             domain,
             is_tls,
             copy_limiter,
-            token_service,
+            rdma_token_service: token_service,
             lifecycle_cache: Arc::default(),
             anonymous_upload_permits,
         }
@@ -65,7 +65,7 @@ impl Operations {
 
     /// Takes a permit for an anonymous upload, or fails with `SlowDown` if none is free. Signed
     /// uploads need no permit.
-    pub(super) fn acquire_upload_permit(
+    pub(super) fn acquire_anonymous_upload_permit(
         &self,
         access_request: &AccessRequest,
     ) -> S3Result<Option<SemaphorePermit<'_>>> {

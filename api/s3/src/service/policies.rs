@@ -10,7 +10,7 @@ use s3s::dto::{
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_access::Policy;
 use tenfour_ops::buckets;
-use tenfour_ops::requester::{POLICY_DOCUMENT, PublicAccessBlock, StoredPolicy, directory};
+use tenfour_ops::requester::{POLICY_DOCUMENT, PublicAccessBlock, StoredPolicy, iam_directory};
 use tenfour_ops::stored_acls;
 use tenfour_ops::transfer::Authorize as _;
 
@@ -25,7 +25,7 @@ impl Operations {
         request: S3Request<GetBucketPolicyInput>,
     ) -> S3Result<S3Response<GetBucketPolicyOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let settings = buckets::settings(&*self.backend, &access)
+        let settings = buckets::authorized_settings(&*self.backend, &access)
             .await
             .map_err(to_s3_error)?;
         let no_policy_error = || {
@@ -38,8 +38,8 @@ impl Operations {
             text,
             ids: principal_ids,
         } = StoredPolicy::from_settings(&settings).ok_or_else(no_policy_error)?;
-        let policy =
-            directory(&self.backend.config()).render_with_current_principals(text, &principal_ids);
+        let policy = iam_directory(&self.backend.config())
+            .render_with_current_principals(text, &principal_ids);
         Ok(S3Response::new(GetBucketPolicyOutput {
             policy: Some(policy),
         }))
@@ -79,11 +79,11 @@ impl Operations {
             .policy
             .trim_start_matches('\u{feff}')
             .to_owned();
-        let settings = buckets::settings(&*self.backend, &access)
+        let settings = buckets::authorized_settings(&*self.backend, &access)
             .await
             .map_err(to_s3_error)?;
         let policy = parse_policy(&text, &request.input.bucket).map_err(to_s3_error)?;
-        let principal_ids = directory(&self.backend.config()).bind_bucket_policy(&policy);
+        let principal_ids = iam_directory(&self.backend.config()).bind_bucket_policy(&policy);
         let principal_ids =
             principal_ids.map_err(|error| to_s3_error(malformed_policy(error.to_string())))?;
         if policy.is_public() && PublicAccessBlock::from_settings(&settings).block_public_policy {

@@ -31,7 +31,7 @@ impl Operations {
                 )));
             }
             Some(text) => parse_document(text).map_err(to_s3_error)?,
-            None => default_block_configuration(),
+            None => block_all_configuration(),
         };
         Ok(S3Response::new(GetPublicAccessBlockOutput {
             public_access_block_configuration: Some(configuration),
@@ -72,7 +72,7 @@ impl Operations {
 }
 
 /// Returns the configuration that blocks all public access, which is the default for a new bucket.
-fn default_block_configuration() -> PublicAccessBlockConfiguration {
+fn block_all_configuration() -> PublicAccessBlockConfiguration {
     PublicAccessBlockConfiguration {
         block_public_acls: Some(true),
         block_public_policy: Some(true),

@@ -13,7 +13,7 @@ use crate::body::payload::{Framing, RawBody};
 use crate::errors::{self, to_s3_error};
 use crate::request::normalize::canonical_headers;
 use crate::request::signature::RDMA_INFO_HEADER;
-use crate::response::headers::{self, TRANSPORT_HEADER, transport_value_for_front_end};
+use crate::response::headers::{self, TRANSPORT_HEADER, transport_value_for_protocol};
 use aws_lc_rs::digest::{SHA256, digest};
 use hyper::HeaderMap;
 use hyper::header::{CONTENT_LENGTH, HeaderName, HeaderValue};
@@ -24,7 +24,7 @@ use tenfour_ops::counters::RdmaTokenCounters;
 use tenfour_ops::encryption::WriteEncryption;
 use tenfour_ops::headers::USER_METADATA_PREFIX;
 use tenfour_ops::requester::AccessRequest;
-use tenfour_ops::transfer::{BodyStream, Destination, PutResult};
+use tenfour_ops::transfer::{BodyStream, PutResult, WriteDestination};
 use tenfour_ops::transport::Transports;
 use tenfour_types::ChecksumKind;
 use tenfour_types::rdma_token::Token;
@@ -35,7 +35,7 @@ use tenfour_types::rdma_token::headers::{BYTES_TRANSFERRED, REPLY, TOKEN};
 const DECLINE_REASON_HEADER: HeaderName = HeaderName::from_static("x-tenfour-rdma-reason");
 
 /// The header in which Dell's benchmark tool sends its descriptor.
-const METADATA_TOKEN_HEADER: &str = "x-amz-meta-rdma-token";
+const DELL_METADATA_TOKEN_HEADER: &str = "x-amz-meta-rdma-token";
 
 /// How a body is transferred.
 pub(super) enum BodyTransport {
@@ -57,7 +57,9 @@ pub(super) fn body_transport(headers: &HeaderMap) -> S3Result<BodyTransport> {
         return Ok(BodyTransport::Http);
     };
     Ok(match parse_descriptor(value) {
-        Ok(transport) if name == RDMA_INFO_HEADER || name == METADATA_TOKEN_HEADER => transport,
+        Ok(transport) if name == RDMA_INFO_HEADER || name == DELL_METADATA_TOKEN_HEADER => {
+            transport
+        }
         _ => BodyTransport::Declined(format!(
             "The header {name} is not a supported RDMA descriptor: send the body over HTTP."
         )),
@@ -68,7 +70,7 @@ pub(super) fn body_transport(headers: &HeaderMap) -> S3Result<BodyTransport> {
 /// they ignore `x-amz-rdma-reply`, and treat any successful response as a completed RDMA transfer.
 fn find_vendor_descriptor(headers: &HeaderMap) -> Option<(&HeaderName, &HeaderValue)> {
     let is_rdma_header = |name: &str| {
-        name == METADATA_TOKEN_HEADER
+        name == DELL_METADATA_TOKEN_HEADER
             || name.contains("-rdma-") && !name.starts_with(USER_METADATA_PREFIX)
     };
     let rdma_info_header = headers.iter().find(|(name, _)| *name == RDMA_INFO_HEADER);
@@ -125,13 +127,13 @@ pub(crate) fn record_transfer(
     headers.insert(BYTES_TRANSFERRED, bytes.into());
     headers.insert(
         TRANSPORT_HEADER,
-        transport_value_for_front_end("http+verbs", shard_transports),
+        transport_value_for_protocol("http+verbs", shard_transports),
     );
     headers
 }
 
 /// Increments the counter of declined or of failed RDMA transfers, if `error` reports one of those.
-pub(crate) fn count_rejection(counters: &RdmaTokenCounters, error: &errors::Rejection) {
+pub(crate) fn count_rdma_error(counters: &RdmaTokenCounters, error: &errors::Rejection) {
     let counter = match error.code() {
         "RDMANotSupported" => &counters.declined_requests,
         "RDMATransferFailed" => &counters.failed,
@@ -144,11 +146,11 @@ impl Operations {
     /// Stores a request's body, received over HTTP or RDMA. Also returns the response headers that
     /// report the transport. `default_checksum_kinds` are the checksums to compute if the client
     /// chose none.
-    pub(super) async fn store<T>(
+    pub(super) async fn store_body<T>(
         &self,
         request: &S3Request<T>,
         access_request: &AccessRequest,
-        destination: (Destination, &WriteEncryption),
+        destination_and_encryption: (WriteDestination, &WriteEncryption),
         default_checksum_kinds: &[ChecksumKind],
     ) -> S3Result<(PutResult, HeaderMap)> {
         let transport = body_transport(canonical_headers(request))?;
@@ -162,14 +164,14 @@ impl Operations {
                     .store_by_rdma(
                         request,
                         access_request,
-                        destination,
+                        destination_and_encryption,
                         (memory, default_checksum_kinds),
                     )
                     .await;
             }
             BodyTransport::Declined(reason) if has_empty_body => {
                 return Err(to_s3_error(
-                    self.count_and_convert_error(TransferError::NotSupported(reason)),
+                    self.count_rdma_rejection(TransferError::NotSupported(reason)),
                 ));
             }
             // Clients of NVIDIA's cuObject library may send both a descriptor and a body. Store the
@@ -189,14 +191,19 @@ impl Operations {
             BodyTransport::Http => None,
         };
         let (mut source, has_signed_chunks) = open_body(request, default_checksum_kinds)?;
-        let (destination, encryption) = destination;
+        let (destination_and_encryption, encryption) = destination_and_encryption;
         let put_result = encryption
-            .store(&*self.backend, access_request, destination, &mut source)
+            .store(
+                &*self.backend,
+                access_request,
+                destination_and_encryption,
+                &mut source,
+            )
             .await;
         let put_result = put_result.map_err(|error| map_write_error(error, has_signed_chunks))?;
         let mut headers = headers::transport_headers(put_result.transports);
         if let Some(reason) = decline_reason {
-            self.token_service
+            self.rdma_token_service
                 .counters()
                 .declined_requests
                 .fetch_add(1, Ordering::Relaxed);
@@ -209,14 +216,16 @@ impl Operations {
         &self,
         request: &S3Request<T>,
         access_request: &AccessRequest,
-        (mut destination, encryption): (Destination, &WriteEncryption),
+        (mut destination, encryption): (WriteDestination, &WriteEncryption),
         (memory, default_checksum_kinds): (TokenMemory, &[ChecksumKind]),
     ) -> S3Result<(PutResult, HeaderMap)> {
         check_empty_payload(request)?;
-        if let Destination::Object { headers, .. } = &mut destination {
+        if let WriteDestination::Object { headers, .. } = &mut destination {
             // The descriptor grants access to the client's memory, so it must not be stored where
             // readers of the object can see it.
-            headers.0.retain(|(name, _)| name != METADATA_TOKEN_HEADER);
+            headers
+                .0
+                .retain(|(name, _)| name != DELL_METADATA_TOKEN_HEADER);
         }
         let expected_digests =
             ExpectedDigests::from_headers(&request.headers).map_err(to_s3_error)?;
@@ -235,7 +244,7 @@ impl Operations {
             sdk_algorithm,
             ..
         } = expected_digests;
-        let stored_kinds = default_checksum_kinds
+        let stored_checksum_kinds = default_checksum_kinds
             .iter()
             .copied()
             .chain(sdk_algorithm)
@@ -244,15 +253,14 @@ impl Operations {
             md5,
             checksum,
             transient_checksum,
-            stored_kinds,
+            stored_kinds: stored_checksum_kinds,
         };
         let access_key = requester(request)?.access_key;
         let source = self
-            .token_service
-            .open_pull_source(&access_key, &memory, expected_checksums)
+            .rdma_token_service
+            .open_body_from_client_memory(&access_key, &memory, expected_checksums)
             .await;
-        let mut source =
-            source.map_err(|error| to_s3_error(self.count_and_convert_error(error)))?;
+        let mut source = source.map_err(|error| to_s3_error(self.count_rdma_rejection(error)))?;
         let put_result = encryption
             .store(&*self.backend, access_request, destination, &mut source)
             .await;
@@ -260,8 +268,8 @@ impl Operations {
             source.drain().await;
         }
         let put_result = put_result
-            .map_err(|error| to_s3_error(self.count_and_convert_error(source.map_error(error))))?;
-        let counters = self.token_service.counters();
+            .map_err(|error| to_s3_error(self.count_rdma_rejection(source.to_rejection(error))))?;
+        let counters = self.rdma_token_service.counters();
         counters.puts.fetch_add(1, Ordering::Relaxed);
         let headers = record_transfer(counters, "200", memory.bytes, put_result.transports);
         Ok((put_result, headers))
@@ -275,27 +283,32 @@ impl Operations {
         request: &S3Request<T>,
         memory: &TokenMemory,
         body: &mut dyn BodyStream,
-        (headers, is_partial, bytes, shard_transports): (&mut HeaderMap, bool, u64, Transports),
+        (headers, is_partial, byte_count, shard_transports): (
+            &mut HeaderMap,
+            bool,
+            u64,
+            Transports,
+        ),
     ) -> S3Result<Option<String>> {
         let access_key = requester(request)?.access_key;
         let window_bytes = self.backend.direct_read_settings().window_bytes;
         match self
-            .token_service
-            .write_to_client(&access_key, memory, body, bytes, window_bytes)
+            .rdma_token_service
+            .write_to_client(&access_key, memory, body, byte_count, window_bytes)
             .await
         {
             Ok(()) => {}
             Err(DeliverError::Transfer(TransferError::NotSupported(reason))) => {
                 return Ok(Some(reason));
             }
-            Err(error) => return Err(to_s3_error(self.count_and_convert_error(error))),
+            Err(error) => return Err(to_s3_error(self.count_rdma_rejection(error))),
         }
-        let counters = self.token_service.counters();
+        let counters = self.rdma_token_service.counters();
         counters.gets.fetch_add(1, Ordering::Relaxed);
         headers.extend(record_transfer(
             counters,
             if is_partial { "206" } else { "200" },
-            bytes,
+            byte_count,
             shard_transports,
         ));
         headers.insert(CONTENT_LENGTH, HeaderValue::from_static("0"));
@@ -313,10 +326,10 @@ impl Operations {
     ) -> S3Result<()> {
         if !request.headers.contains_key(TOKEN) {
             return Err(to_s3_error(
-                self.count_and_convert_error(TransferError::NotSupported(reason)),
+                self.count_rdma_rejection(TransferError::NotSupported(reason)),
             ));
         }
-        self.token_service
+        self.rdma_token_service
             .counters()
             .declined_requests
             .fetch_add(1, Ordering::Relaxed);
@@ -324,9 +337,9 @@ impl Operations {
         Ok(())
     }
 
-    fn count_and_convert_error(&self, error: impl Into<errors::Rejection>) -> errors::Rejection {
+    fn count_rdma_rejection(&self, error: impl Into<errors::Rejection>) -> errors::Rejection {
         let error = error.into();
-        count_rejection(self.token_service.counters(), &error);
+        count_rdma_error(self.rdma_token_service.counters(), &error);
         error
     }
 }

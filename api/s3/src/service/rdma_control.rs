@@ -6,9 +6,9 @@
 //! then routes the request here. An RDMA session belongs to the access key that signed the request.
 //! The operations are implemented in the `token` module of `api/rdma`.
 
-use super::rdma_body::{count_rejection, record_transfer};
+use super::rdma_body::{count_rdma_error, record_transfer};
 use super::translate;
-use crate::body::buffered::verify;
+use crate::body::buffered::verify_digests;
 use crate::body::expected::ExpectedDigests;
 use crate::errors::{self, Rejection, to_s3_error};
 use crate::query::{Query, percent_decode};
@@ -26,12 +26,12 @@ use tenfour_metadata_client::api::Precondition;
 use tenfour_ops::encryption::{ReadScope, WriteEncryption, unlock};
 use tenfour_ops::reading::{authorize_before_body, open};
 use tenfour_ops::requester::{AccessRequest, Requester};
-use tenfour_ops::transfer::{Destination, ReadError, ReadRange};
+use tenfour_ops::transfer::{ReadError, ReadRange, WriteDestination};
 use tenfour_ops::{Backend, actions, condition_keys, upload};
 use tenfour_types::rdma_token::HIPOBJ_RC_V2;
 use tenfour_types::rdma_token::control::{
-    Connect, ControlError, HeaderList, HeaderLookup, Op, Prepare, Ready, check_hipobj_protocol,
-    parse_session,
+    Connect, ControlError, HeaderList, HeaderLookup, PrepareRequest, ReadyRequest,
+    TransferDirection, check_hipobj_protocol, parse_session,
 };
 use tenfour_types::rdma_token::headers::{
     CANCEL_PATH, CONNECT_PATH, COOKIE, DISCONNECT_PATH, ETAG, PREPARE_PATH, PROTOCOL,
@@ -49,7 +49,7 @@ impl NameValidation for AnyBucketName {
 }
 
 /// The s3s route that handles control requests.
-pub struct ControlRoute {
+pub struct RdmaControlRoute {
     backend: Arc<dyn Backend>,
     token_service: Arc<TokenService>,
 }
@@ -84,7 +84,7 @@ impl HeaderLookup for SingleValueHeaders<'_> {
 }
 
 #[async_trait::async_trait]
-impl S3Route for ControlRoute {
+impl S3Route for RdmaControlRoute {
     fn is_match(&self, _: &Method, _: &Uri, _: &HeaderMap, _: &mut Extensions) -> bool {
         true
     }
@@ -108,14 +108,14 @@ impl S3Route for ControlRoute {
                 Ok(response)
             }
             Err(error) => {
-                count_rejection(self.token_service.counters(), &error);
+                count_rdma_error(self.token_service.counters(), &error);
                 Err(to_s3_error(error))
             }
         }
     }
 }
 
-impl ControlRoute {
+impl RdmaControlRoute {
     pub fn new(backend: Arc<dyn Backend>, token_service: Arc<TokenService>) -> Self {
         Self {
             backend,
@@ -160,7 +160,7 @@ impl ControlRoute {
         }
         // Verify any checksum header against the empty HTTP body; it does not describe the data
         // sent over RDMA.
-        verify(b"", &ExpectedDigests::from_headers(&request.headers)?, &[])?;
+        verify_digests(b"", &ExpectedDigests::from_headers(&request.headers)?, &[])?;
         match path {
             CONNECT_PATH => {
                 let connect_request =
@@ -209,26 +209,27 @@ impl ControlRoute {
         requester: &Requester,
         headers: &SingleValueHeaders<'_>,
     ) -> Result<ControlResponse, Rejection> {
-        let prepare_request = Prepare::from_headers(headers).map_err(control_error_to_rejection)?;
-        let target = TransferTarget::from_prepare(&prepare_request)?;
-        let access_request = target.access_request(requester, prepare_request.op)?;
+        let prepare_request =
+            PrepareRequest::from_headers(headers).map_err(control_error_to_rejection)?;
+        let transfer_object = TransferTarget::from_prepare(&prepare_request)?;
+        let access_request = transfer_object.access_request(requester, prepare_request.op)?;
         let access_request = authorize_before_body(
             &*self.backend,
             access_request,
-            Some(&target.key),
-            target.version,
+            Some(&transfer_object.key),
+            transfer_object.version,
         )
         .await?;
         if let Some(reason) = self.token_service.unavailable_reason() {
             return Err(TransferError::NotSupported(reason).into());
         }
-        match (prepare_request.op, target.part) {
-            (Op::Get, _) => {
+        match (prepare_request.op, transfer_object.part) {
+            (TransferDirection::Get, _) => {
                 let mut object = open(
                     &*self.backend,
                     &access_request,
-                    &target.key,
-                    target.version,
+                    &transfer_object.key,
+                    transfer_object.version,
                     ReadRange::Head,
                 )
                 .await?;
@@ -245,11 +246,11 @@ impl ControlRoute {
                     return Err(ReadError::InvalidRange { size }.into());
                 }
             }
-            (Op::Put, Some((upload_id, _))) => {
-                self.load_part_settings(&access_request, &target.key, upload_id)
+            (TransferDirection::Put, Some((upload_id, _))) => {
+                self.load_part_settings(&access_request, &transfer_object.key, upload_id)
                     .await?;
             }
-            (Op::Put, None) => {}
+            (TransferDirection::Put, None) => {}
         }
         let prepare_response = self
             .token_service
@@ -266,17 +267,21 @@ impl ControlRoute {
         requester: &Requester,
         headers: &SingleValueHeaders<'_>,
     ) -> Result<ControlResponse, Rejection> {
-        let ready_request = Ready::from_headers(headers).map_err(control_error_to_rejection)?;
+        let ready_request =
+            ReadyRequest::from_headers(headers).map_err(control_error_to_rejection)?;
         let mut transfer = self
             .token_service
-            .mark_ready(&requester.access_key, &ready_request)
+            .take_and_connect_transfer(&requester.access_key, &ready_request)
             .await?;
-        let target = TransferTarget::from_prepare(transfer.params())?;
-        let access_request = target.access_request(requester, transfer.params().op)?;
+        let transfer_object = TransferTarget::from_prepare(transfer.params())?;
+        let access_request = transfer_object.access_request(requester, transfer.params().op)?;
         let (transfer_headers, etag) = match transfer.params().op {
-            Op::Get => self.handle_get(&access_request, &target, &transfer).await?,
-            Op::Put => {
-                self.handle_put(&access_request, target, &mut transfer)
+            TransferDirection::Get => {
+                self.transfer_to_client(&access_request, &transfer_object, &transfer)
+                    .await?
+            }
+            TransferDirection::Put => {
+                self.transfer_from_client(&access_request, transfer_object, &mut transfer)
                     .await?
             }
         };
@@ -293,13 +298,13 @@ impl ControlRoute {
         Ok(response)
     }
 
-    async fn handle_get(
+    async fn transfer_to_client(
         &self,
         access_request: &AccessRequest,
         target: &TransferTarget,
         transfer: &NegotiatedTransfer,
     ) -> Result<(HeaderMap, String), Rejection> {
-        let Prepare { bytes, offset, .. } = *transfer.params();
+        let PrepareRequest { bytes, offset, .. } = *transfer.params();
         let range = ReadRange::From(offset, Some(offset + bytes));
         let mut object = open(
             &*self.backend,
@@ -333,7 +338,7 @@ impl ControlRoute {
         ))
     }
 
-    async fn handle_put(
+    async fn transfer_from_client(
         &self,
         access_request: &AccessRequest,
         target: TransferTarget,
@@ -346,7 +351,7 @@ impl ControlRoute {
                     .load_part_settings(access_request, &target.key, upload_id)
                     .await?;
                 (
-                    Destination::Part {
+                    WriteDestination::Part {
                         key: target.key,
                         upload: upload_id,
                         number: part_number,
@@ -359,7 +364,7 @@ impl ControlRoute {
                 let encryption = WriteEncryption::new(&*self.backend, access_request, None).await?;
                 let (mut headers, precondition) = (Headers::default(), Precondition::None);
                 encryption.add_to_headers(&mut headers);
-                let destination = Destination::Object {
+                let destination = WriteDestination::Object {
                     key: target.key,
                     headers,
                     precondition,
@@ -376,7 +381,7 @@ impl ControlRoute {
         let put_result = encryption
             .store(&*self.backend, access_request, destination, &mut source)
             .await;
-        let put_result = put_result.map_err(|error| source.map_error(error))?;
+        let put_result = put_result.map_err(|error| source.to_rejection(error))?;
         let counters = self.token_service.counters();
         counters.puts.fetch_add(1, Ordering::Relaxed);
         let etag = format!("\"{}\"", put_result.summary.etag);
@@ -415,11 +420,11 @@ struct TransferTarget {
     /// The version to read, for a GET.
     version: Option<VersionRef>,
     /// The version id as the client sent it.
-    version_id: Option<String>,
+    raw_version_id: Option<String>,
 }
 
 impl TransferTarget {
-    fn from_prepare(prepare_request: &Prepare) -> Result<Self, Rejection> {
+    fn from_prepare(prepare_request: &PrepareRequest) -> Result<Self, Rejection> {
         let invalid_argument =
             |message: &'static str| errors::rejection(S3ErrorCode::InvalidArgument, message);
         let malformed_target_error =
@@ -444,7 +449,7 @@ impl TransferTarget {
             query.get("partNumber"),
         ) {
             (_, None, None) => None,
-            (Op::Put, Some(upload_id), Some(number)) => {
+            (TransferDirection::Put, Some(upload_id), Some(number)) => {
                 let number = number
                     .parse()
                     .map_err(|_| invalid_argument("partNumber is not a number."))?;
@@ -462,7 +467,7 @@ impl TransferTarget {
         };
         let version_id = query
             .get("versionId")
-            .filter(|_| prepare_request.op == Op::Get)
+            .filter(|_| prepare_request.op == TransferDirection::Get)
             .map(str::to_owned);
         let version = translate::parse_version_id(version_id.as_deref())?;
         if query.count()
@@ -476,7 +481,7 @@ impl TransferTarget {
                 "x-amz-rdma-target has unsupported query parameters.",
             ));
         }
-        if prepare_request.op == Op::Put && prepare_request.offset != 0 {
+        if prepare_request.op == TransferDirection::Put && prepare_request.offset != 0 {
             return Err(invalid_argument(
                 "x-amz-rdma-offset must be 0 for a PUT: writing at an offset is not supported.",
             ));
@@ -486,21 +491,25 @@ impl TransferTarget {
             key: translate::parse_key(&decode_non_empty(key)?)?,
             part,
             version,
-            version_id,
+            raw_version_id: version_id,
         })
     }
 
-    fn access_request(&self, requester: &Requester, op: Op) -> Result<AccessRequest, Rejection> {
+    fn access_request(
+        &self,
+        requester: &Requester,
+        op: TransferDirection,
+    ) -> Result<AccessRequest, Rejection> {
         let operation = match (op, self.part) {
-            (Op::Get, _) => "GetObject",
-            (Op::Put, Some(_)) => "UploadPart",
-            (Op::Put, None) => "PutObject",
+            (TransferDirection::Get, _) => "GetObject",
+            (TransferDirection::Put, Some(_)) => "UploadPart",
+            (TransferDirection::Put, None) => "PutObject",
         };
         let actions = actions::for_operation(operation, self.version.is_some()).unwrap_or_default();
         let access_request = requester.access_request(parse_bucket_name(&self.bucket)?, None);
         let condition_values = [
             condition_keys::from_operation(operation),
-            condition_keys::from_version(self.version_id.as_deref()),
+            condition_keys::from_version(self.raw_version_id.as_deref()),
         ]
         .concat();
         Ok(access_request

@@ -8,7 +8,7 @@ use crate::body::expected::to_header_value;
 use crate::errors::{self, to_s3_error};
 use crate::query::Query;
 use crate::request::normalize::canonical_headers;
-use crate::response::headers::{ObjectResponse, PartialContent, transport_headers};
+use crate::response::headers::{ObjectHeaderInputs, PartialContent, transport_headers};
 use bytes::Bytes;
 use http_body_util::StreamBody;
 use hyper::body::Frame;
@@ -78,7 +78,7 @@ impl Operations {
         let overrides = header_overrides(&request.uri, access.requester())?;
         let input = &request.input;
         let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
-        let conditions = translate::parse_conditions(
+        let conditions = translate::parse_read_conditions(
             input.if_match.as_ref(),
             input.if_none_match.as_ref(),
             input.if_modified_since.clone(),
@@ -110,7 +110,7 @@ impl Operations {
             transports,
             mut body,
         } = object;
-        let response = ObjectResponse {
+        let response = ObjectHeaderInputs {
             manifest: &manifest,
             attributes: &access.visible_attributes(&self.backend.config(), &attributes),
             version_id,
@@ -141,15 +141,19 @@ impl Operations {
             .map(str::to_owned);
         let (decline_reason, was_delivered_by_rdma) = match requested_transport {
             BodyTransport::Rdma(memory) => {
-                let delivery_args = (
+                let rdma_delivery_args = (
                     &mut headers,
                     content_range.is_some(),
                     range.1 - range.0,
                     transports,
                 );
-                let decline_reason =
-                    Box::pin(self.deliver_by_rdma(&request, &memory, &mut *body, delivery_args))
-                        .await?;
+                let decline_reason = Box::pin(self.deliver_by_rdma(
+                    &request,
+                    &memory,
+                    &mut *body,
+                    rdma_delivery_args,
+                ))
+                .await?;
                 let was_delivered_by_rdma = decline_reason.is_none();
                 (decline_reason, was_delivered_by_rdma)
             }
@@ -181,7 +185,7 @@ impl Operations {
         let overrides = header_overrides(&request.uri, access.requester())?;
         let input = &request.input;
         let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
-        let conditions = translate::parse_conditions(
+        let conditions = translate::parse_read_conditions(
             input.if_match.as_ref(),
             input.if_none_match.as_ref(),
             input.if_modified_since.clone(),
@@ -227,7 +231,7 @@ impl Operations {
             }
         };
         let range = response_range(requested_range, range, manifest.size);
-        let object_response = ObjectResponse {
+        let object_response = ObjectHeaderInputs {
             manifest: &manifest,
             attributes: &access.visible_attributes(&self.backend.config(), &attributes),
             version_id,
@@ -266,9 +270,9 @@ impl Operations {
         &self,
         access_request: &AccessRequest,
         key: &ObjectKey,
-        response: &ObjectResponse<'_>,
+        response: &ObjectHeaderInputs<'_>,
     ) -> S3Result<HeaderMap> {
-        let ObjectResponse {
+        let ObjectHeaderInputs {
             manifest,
             attributes,
             ..
@@ -322,7 +326,7 @@ fn not_modified_error(
 ) -> S3Error {
     let mut error = S3Error::new(S3ErrorCode::NotModified);
     let version_id = *version_id;
-    let response = ObjectResponse {
+    let response = ObjectHeaderInputs {
         manifest,
         attributes,
         version_id,
@@ -341,11 +345,15 @@ fn not_modified_error(
 
 /// Returns the range for `Content-Range`, or `None` if the whole object was requested or the object
 /// is empty.
-fn response_range(requested_range: ReadRange, range: (u64, u64), size: u64) -> Option<(u64, u64)> {
+fn response_range(
+    requested_range: ReadRange,
+    resolved_range: (u64, u64),
+    size: u64,
+) -> Option<(u64, u64)> {
     match requested_range {
         ReadRange::Head | ReadRange::All => None,
         _ if size == 0 => None,
-        _ => Some(range),
+        _ => Some(resolved_range),
     }
 }
 
@@ -359,10 +367,10 @@ fn header_overrides(uri: &Uri, requester: &Requester) -> S3Result<Vec<(&'static 
             .and_then(|query| query.get(parameter))
             .map(str::to_owned)
     };
-    let overrides = OVERRIDABLE_HEADERS
+    let requested_overrides = OVERRIDABLE_HEADERS
         .into_iter()
         .filter_map(|(name, parameter)| Some((name, query_value(parameter)?)));
-    let overridden_headers: Vec<_> = overrides.collect();
+    let overridden_headers: Vec<_> = requested_overrides.collect();
     if requester.is_anonymous() && !overridden_headers.is_empty() {
         let message =
             "Request specific response headers cannot be used for anonymous GET requests.";

@@ -13,7 +13,7 @@ use s3s::{S3Request, S3Response, S3Result};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use tenfour_metadata_client::api::index::replication::Filter;
-use tenfour_ops::replication::replica::Replica;
+use tenfour_ops::replication::replica::ReplicaIdentity;
 use tenfour_ops::replication::{
     DOCUMENT_NAME, Destination, ReplicationConfig, Rule, USE_REMOTE_ACTION,
 };
@@ -31,14 +31,14 @@ const RULE_ID_CHARS_MAX: usize = 255;
 impl Operations {
     /// If the request is a replication write from another cluster, checks that the bucket accepts
     /// replicas, and returns the source version's identity.
-    pub(super) async fn replica(
+    pub(super) async fn checked_replica_identity(
         &self,
         extensions: &Extensions,
         access: &AccessRequest,
-    ) -> S3Result<Option<Replica>> {
-        let replica = extensions.get::<Replica>().cloned();
+    ) -> S3Result<Option<ReplicaIdentity>> {
+        let replica = extensions.get::<ReplicaIdentity>().cloned();
         if replica.is_some() {
-            Replica::check_bucket(&*self.backend, access)
+            ReplicaIdentity::check_bucket_accepts_replicas(&*self.backend, access)
                 .await
                 .map_err(to_s3_error)?;
         }
@@ -50,10 +50,10 @@ impl Operations {
         request: S3Request<GetBucketReplicationInput>,
     ) -> S3Result<S3Response<GetBucketReplicationOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let settings = buckets::settings(&*self.backend, &access)
+        let settings = buckets::authorized_settings(&*self.backend, &access)
             .await
             .map_err(to_s3_error)?;
-        let config = ReplicationConfig::for_bucket(&settings).ok_or_else(|| {
+        let replication_config = ReplicationConfig::for_bucket(&settings).ok_or_else(|| {
             let message = "The replication configuration was not found";
             to_s3_error(custom_rejection(
                 "ReplicationConfigurationNotFoundError",
@@ -62,7 +62,9 @@ impl Operations {
             ))
         })?;
         Ok(S3Response::new(GetBucketReplicationOutput {
-            replication_configuration: Some(parse_document(&config.xml).map_err(to_s3_error)?),
+            replication_configuration: Some(
+                parse_document(&replication_config.xml).map_err(to_s3_error)?,
+            ),
         }))
     }
 
@@ -84,7 +86,7 @@ impl Operations {
     ) -> Result<(), Rejection> {
         let level = self.backend.feature_level();
         if level < REMOTES_LEVEL {
-            return Err(OpError::LevelTooLow(format!(
+            return Err(OpError::InsufficientFeatureLevel(format!(
                 "Replication requires feature level {REMOTES_LEVEL}, but the cluster is at level \
                  {level}. Retry after the upgrade."
             ))
@@ -101,7 +103,7 @@ impl Operations {
         }
         let (requester, arn) = (access.requester(), destination.arn());
         if requester
-            .authorize_use(&config, USE_REMOTE_ACTION, &arn)
+            .authorize_key_or_remote_use(&config, USE_REMOTE_ACTION, &arn)
             .is_err()
         {
             let message = format!(
@@ -118,7 +120,7 @@ impl Operations {
         let xml = serialize_document(&document)?;
         let new_config =
             ReplicationConfig::new(destination, rules, xml, previous_config.as_deref());
-        Ok(buckets::change_settings(&*self.backend, access, new_config.to_change()).await?)
+        Ok(buckets::change_settings(&*self.backend, access, new_config.to_bucket_change()).await?)
     }
 
     pub(super) async fn on_delete_bucket_replication(
@@ -190,10 +192,10 @@ fn parse_configuration(
 /// operator has registered. It may be written as an IAM role ARN, because tools such as Terraform
 /// require that form.
 fn parse_destination(role: &str, bucket_arn: &str) -> Result<Destination, Rejection> {
-    let role_name = role
+    let account_and_role_name = role
         .strip_prefix("arn:aws:iam::")
         .and_then(|rest| rest.split_once(":role/"));
-    let remote = role_name.map_or(role, |(_, name)| name);
+    let remote = account_and_role_name.map_or(role, |(_, name)| name);
     if remote.is_empty() || remote.contains([':', '/']) {
         return Err(invalid_argument(
             "The Role must name a remote that an operator has added, as NAME or as \
@@ -217,12 +219,12 @@ fn parse_rule(input: &ReplicationRule) -> Result<Rule, Rejection> {
         .delete_marker_replication
         .as_ref()
         .and_then(|markers| markers.status.as_ref());
-    let includes_markers = match marker_status {
+    let replicates_delete_markers = match marker_status {
         Some(status) => parse_is_enabled(status.as_str())?,
         // S3's original schema, which has no Filter, always replicates delete markers.
         None => input.filter.is_none(),
     };
-    if includes_markers && !tags.is_empty() {
+    if replicates_delete_markers && !tags.is_empty() {
         return Err(invalid_request(
             "Delete marker replication is not supported if any Tag filter is specified.",
         ));
@@ -235,7 +237,7 @@ fn parse_rule(input: &ReplicationRule) -> Result<Rule, Rejection> {
     let filter = Filter {
         prefix,
         tags,
-        includes_markers,
+        includes_markers: replicates_delete_markers,
         includes_kms: kms_criterion
             .map_or(Ok(true), |kms| parse_is_enabled(kms.status.as_str()))?,
         includes_existing: existing_objects.map_or(Ok(false), |existing_objects| {
@@ -361,7 +363,7 @@ mod tests {
 
     const DESTINATION_XML: &str = "<Destination><Bucket>arn:aws:s3:::copy</Bucket></Destination>";
 
-    fn parse(role: &str, rules: &[&str]) -> Result<(Destination, Vec<Rule>), Rejection> {
+    fn parse_rule_xml(role: &str, rules: &[&str]) -> Result<(Destination, Vec<Rule>), Rejection> {
         let to_rule_xml = |content: &&str| {
             let has_destination = content.contains("<Destination>");
             let destination = if has_destination { "" } else { DESTINATION_XML };
@@ -376,7 +378,7 @@ mod tests {
 
     #[test]
     fn rules_are_ordered_by_priority() {
-        let (destination, rules) = parse(
+        let (destination, rules) = parse_rule_xml(
             "arn:aws:iam::123456789012:role/west",
             &[
                 "<Priority>1</Priority><Prefix>old/</Prefix>",
@@ -437,9 +439,13 @@ mod tests {
             ),
         ];
         for (rules, code) in cases {
-            assert_eq!(parse("west", rules).unwrap_err().code(), code, "{rules:?}");
+            assert_eq!(
+                parse_rule_xml("west", rules).unwrap_err().code(),
+                code,
+                "{rules:?}"
+            );
         }
-        let url_as_role_result = parse("http://host:9000", &[""]);
+        let url_as_role_result = parse_rule_xml("http://host:9000", &[""]);
         assert_eq!(url_as_role_result.unwrap_err().code(), "InvalidArgument");
     }
 }

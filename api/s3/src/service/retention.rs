@@ -33,7 +33,7 @@ impl Operations {
         request: S3Request<GetObjectLockConfigurationInput>,
     ) -> S3Result<S3Response<GetObjectLockConfigurationOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let settings = buckets::settings(&*self.backend, &access)
+        let settings = buckets::authorized_settings(&*self.backend, &access)
             .await
             .map_err(to_s3_error)?;
         let lock = settings.object_lock.ok_or_else(|| {
@@ -76,7 +76,7 @@ impl Operations {
             .load_lock_attributes(&access, key, version)
             .await?
             .retention
-            .ok_or_else(|| to_s3_error(not_locked_error()))?;
+            .ok_or_else(|| to_s3_error(no_lock_configuration_error()))?;
         let retention = ObjectLockRetention {
             mode: Some(mode_to_dto(retention.mode)),
             retain_until_date: Some(dates::datetime_from_ms(retention.until_ms).into()),
@@ -93,7 +93,7 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let input = request.input;
         let retention = parse_retention(input.retention.unwrap_or_default());
-        let access_with_conditions = match &retention {
+        let access_with_condition_keys = match &retention {
             Ok(Some(Retention { mode, until_ms })) => {
                 let (mode, retain_until) = (
                     attributes::retention_mode_name(*mode),
@@ -107,7 +107,7 @@ impl Operations {
             }
             _ => access,
         };
-        retention::require_object_lock(&*self.backend, &access_with_conditions)
+        retention::require_object_lock(&*self.backend, &access_with_condition_keys)
             .await
             .map_err(to_s3_error)?;
         let retention = retention.map_err(to_s3_error)?;
@@ -117,7 +117,7 @@ impl Operations {
             translate::parse_version_id(input.version_id.as_deref()).map_err(to_s3_error)?;
         retention::set_retention(
             &*self.backend,
-            &access_with_conditions,
+            &access_with_condition_keys,
             &key,
             version,
             retention,
@@ -136,7 +136,7 @@ impl Operations {
         let (key, version) = (&request.input.key, request.input.version_id.as_deref());
         let version_attributes = self.load_lock_attributes(&access, key, version).await?;
         if !version_attributes.legal_hold && !version_attributes.hold_was_set {
-            return Err(to_s3_error(not_locked_error()));
+            return Err(to_s3_error(no_lock_configuration_error()));
         }
         let status = ObjectLockLegalHoldStatus::from_static(attributes::legal_hold_status(
             version_attributes.legal_hold,
@@ -155,11 +155,11 @@ impl Operations {
         let input = request.input;
         let status = input.legal_hold.and_then(|hold| hold.status);
         let status_text = status.as_ref().map(ObjectLockLegalHoldStatus::as_str);
-        let access_with_conditions =
+        let access_with_condition_keys =
             access.with_condition_keys(condition_keys::from_headers(|name| {
                 status_text.filter(|_| name == attributes::LEGAL_HOLD_HEADER)
             }));
-        retention::require_object_lock(&*self.backend, &access_with_conditions)
+        retention::require_object_lock(&*self.backend, &access_with_condition_keys)
             .await
             .map_err(to_s3_error)?;
         let legal_hold =
@@ -171,7 +171,7 @@ impl Operations {
             translate::parse_version_id(input.version_id.as_deref()).map_err(to_s3_error)?;
         amend::change_attributes(
             &*self.backend,
-            &access_with_conditions,
+            &access_with_condition_keys,
             &key,
             version,
             change,
@@ -225,7 +225,7 @@ pub(super) fn require_checksum(headers: &HeaderMap) -> Result<(), Rejection> {
     Err(errors::rejection(S3ErrorCode::InvalidRequest, message))
 }
 
-fn not_locked_error() -> Rejection {
+fn no_lock_configuration_error() -> Rejection {
     let message = "The specified object does not have a ObjectLock configuration";
     custom_rejection("NoSuchObjectLockConfiguration", 404, message)
 }

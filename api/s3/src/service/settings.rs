@@ -29,12 +29,12 @@ pub(super) const DELETED_SETTING: &str = "";
 /// A constant error response: code, status and message.
 pub(super) type FixedError = (&'static str, u16, &'static str);
 
-pub(super) const NO_WEBSITE: FixedError = (
+pub(super) const NO_SUCH_WEBSITE_ERROR: FixedError = (
     "NoSuchWebsiteConfiguration",
     404,
     "The specified bucket does not have a website configuration",
 );
-pub(super) const NO_CONFIGURATION: FixedError = (
+pub(super) const NO_SUCH_CONFIGURATION_ERROR: FixedError = (
     "NoSuchConfiguration",
     404,
     "The specified configuration does not exist.",
@@ -78,7 +78,7 @@ impl Operations {
         access_request: &AccessRequest,
         name: &str,
     ) -> S3Result<Option<String>> {
-        let settings = buckets::settings(&*self.backend, access_request)
+        let settings = buckets::authorized_settings(&*self.backend, access_request)
             .await
             .map_err(to_s3_error)?;
         Ok(settings.documents.get(name).cloned())

@@ -101,7 +101,7 @@ impl Operations {
         request: S3Request<GetBucketTaggingInput>,
     ) -> S3Result<S3Response<GetBucketTaggingOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let settings = buckets::settings(&*self.backend, &access)
+        let settings = buckets::authorized_settings(&*self.backend, &access)
             .await
             .map_err(to_s3_error)?;
         let text = settings.documents.get(TAGGING_SETTING).ok_or_else(|| {
@@ -136,11 +136,11 @@ impl Operations {
     async fn store_bucket_tags(
         &self,
         access_request: &AccessRequest,
-        text: Option<String>,
+        tags_xml: Option<String>,
     ) -> S3Result<()> {
         let change = BucketChange::Document {
             name: TAGGING_SETTING.to_owned(),
-            text,
+            text: tags_xml,
         };
         buckets::change_settings(&*self.backend, access_request, change)
             .await

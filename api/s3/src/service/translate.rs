@@ -110,7 +110,7 @@ fn parse_etag_condition(condition: &ETagCondition) -> ETagMatch {
 }
 
 /// Converts `If-Match` and `If-None-Match` to a write precondition.
-pub fn parse_precondition(
+pub fn parse_write_precondition(
     if_match: Option<&ETagCondition>,
     if_none_match: Option<&ETagCondition>,
 ) -> Result<Precondition, Rejection> {
@@ -143,14 +143,14 @@ pub fn precondition_from_headers(headers: &HeaderMap) -> Result<Precondition, Re
                 .map(Some)
                 .map_err(|_| invalid_argument(format!("The header {name} must be * or an ETag."))),
         };
-    parse_precondition(
+    parse_write_precondition(
         parse_condition(header::IF_MATCH)?.as_ref(),
         parse_condition(header::IF_NONE_MATCH)?.as_ref(),
     )
 }
 
 /// Converts the conditional headers of a read.
-pub fn parse_conditions(
+pub fn parse_read_conditions(
     if_match: Option<&ETagCondition>,
     if_none_match: Option<&ETagCondition>,
     modified_since: Option<Timestamp>,
@@ -291,8 +291,11 @@ pub fn checksum_type_to_dto(is_full_object: bool) -> dto::ChecksumType {
 
 /// Infers the checksum type of a listed object, since listing entries do not record it. Returns
 /// `None` for a multipart object with CRC32 or CRC32C, which may have either type.
-pub fn listed_checksum_type(etag: ETag, kinds: &[ChecksumKind]) -> Option<dto::ChecksumType> {
-    match kinds.first()? {
+pub fn listed_checksum_type(
+    etag: ETag,
+    checksum_kinds: &[ChecksumKind],
+) -> Option<dto::ChecksumType> {
+    match checksum_kinds.first()? {
         _ if etag.parts.is_none() => Some(checksum_type_to_dto(true)),
         ChecksumKind::Crc64Nvme => Some(checksum_type_to_dto(true)),
         ChecksumKind::Sha1 | ChecksumKind::Sha256 => Some(checksum_type_to_dto(false)),
@@ -367,13 +370,16 @@ mod tests {
     #[test]
     fn write_preconditions_are_parsed() {
         let etag = format!("\"{}\"", "ab".repeat(16));
-        assert_eq!(parse_precondition(None, None).unwrap(), Precondition::None);
         assert_eq!(
-            parse_precondition(None, Some(&condition("*"))).unwrap(),
+            parse_write_precondition(None, None).unwrap(),
+            Precondition::None
+        );
+        assert_eq!(
+            parse_write_precondition(None, Some(&condition("*"))).unwrap(),
             Precondition::Absent
         );
         assert_eq!(
-            parse_precondition(Some(&condition("*")), None).unwrap(),
+            parse_write_precondition(Some(&condition("*")), None).unwrap(),
             Precondition::Present
         );
         let single_etag_precondition = Precondition::Match(vec![ETag {
@@ -381,11 +387,11 @@ mod tests {
             parts: None,
         }]);
         assert_eq!(
-            parse_precondition(Some(&condition(&etag)), None).unwrap(),
+            parse_write_precondition(Some(&condition(&etag)), None).unwrap(),
             single_etag_precondition
         );
         assert_eq!(
-            parse_precondition(Some(&condition("\"other\"")), None).unwrap(),
+            parse_write_precondition(Some(&condition("\"other\"")), None).unwrap(),
             Precondition::Match(vec![])
         );
         let etag_list_header = format!("{etag}, \"other\", W/\"{}-2\"", "cd".repeat(16));
@@ -400,12 +406,12 @@ mod tests {
             },
         ];
         assert_eq!(
-            parse_precondition(Some(&condition(&etag_list_header)), None).unwrap(),
+            parse_write_precondition(Some(&condition(&etag_list_header)), None).unwrap(),
             Precondition::Match(listed_etags.to_vec()),
             "every valid ETag in a list must be parsed"
         );
-        assert!(parse_precondition(None, Some(&condition(&etag))).is_err());
-        assert!(parse_precondition(Some(&condition("*")), Some(&condition("*"))).is_err());
+        assert!(parse_write_precondition(None, Some(&condition(&etag))).is_err());
+        assert!(parse_write_precondition(Some(&condition("*")), Some(&condition("*"))).is_err());
     }
 
     #[test]

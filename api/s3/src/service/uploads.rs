@@ -26,19 +26,19 @@ use tenfour_metadata_client::api::UploadView;
 use tenfour_ops::conditions::parse_etag;
 use tenfour_ops::copy::{CopySourceSpec, CopyTarget};
 use tenfour_ops::encryption::request_headers::{
-    BUCKET_KEY_HEADER, COPY_SOURCE_KEY_HEADERS, KEY_ID_HEADER, METHOD_HEADER,
+    BUCKET_KEY_HEADER, COPY_SOURCE_KEY_HEADERS, KEY_ID_HEADER, SSE_METHOD_HEADER,
 };
 use tenfour_ops::encryption::{WriteEncryption, may_reveal_checksums, response_headers};
 use tenfour_ops::requester::{AccessRequest, LookupAuthorizer};
-use tenfour_ops::transfer::{Destination, ReadRange};
-use tenfour_ops::upload::{self, CompletedUpload, Completion, ListedPart};
+use tenfour_ops::transfer::{ReadRange, WriteDestination};
+use tenfour_ops::upload::{self, CompleteUploadRequest, CompletedUpload, ListedPart};
 use tenfour_ops::{OpError, now_ms, retention};
 use tenfour_types::{Attributes, Manifest, ObjectKey, Scaled, UploadId, VersionRef};
 
 /// If CompleteMultipartUpload takes longer than this, the gateway sends a 200 status early and
 /// keeps the response body open until the operation finishes. As in S3, any error is then reported
 /// in the body.
-const EARLY_RESPONSE_DELAY: Duration = Duration::from_secs(5);
+const COMPLETION_EARLY_RESPONSE_DELAY: Duration = Duration::from_secs(5);
 
 impl Operations {
     pub(super) async fn on_create_multipart_upload(
@@ -46,24 +46,28 @@ impl Operations {
         request: S3Request<CreateMultipartUploadInput>,
     ) -> S3Result<S3Response<CreateMultipartUploadOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let mut headers = stored_headers(canonical_headers(&request)).map_err(to_s3_error)?;
+        let mut object_headers =
+            stored_headers(canonical_headers(&request)).map_err(to_s3_error)?;
         reject_transient_checksums(&request.headers).map_err(to_s3_error)?;
-        retention::validate_lock_headers(&*self.backend, &access, &headers)
+        retention::validate_lock_headers(&*self.backend, &access, &object_headers)
             .await
             .map_err(to_s3_error)?;
-        self.apply_acl(&access, canonical_headers(&request), &mut headers)
+        self.add_acl_to_stored_headers(&access, canonical_headers(&request), &mut object_headers)
             .await?;
         let requested_encryption =
             self.requested_encryption(&request.extensions, canonical_headers(&request))?;
         let encryption = WriteEncryption::new(&*self.backend, &access, requested_encryption)
             .await
             .map_err(to_s3_error)?;
-        if let Some(replica) = self.replica(&request.extensions, &access).await? {
-            replica.add_to_headers(&mut headers);
+        if let Some(replica) = self
+            .checked_replica_identity(&request.extensions, &access)
+            .await?
+        {
+            replica.add_to_headers(&mut object_headers);
         }
         let input = request.input;
         let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
-        let checksum = parse_upload_checksum(
+        let checksum_options = parse_upload_checksum(
             input.checksum_algorithm.as_ref(),
             input.checksum_type.as_ref(),
         )
@@ -72,9 +76,9 @@ impl Operations {
             &*self.backend,
             &access,
             &key,
-            headers,
+            object_headers,
             &encryption,
-            checksum,
+            checksum_options,
         )
         .await;
         let upload_id = create_result.map_err(to_s3_error)?;
@@ -83,8 +87,8 @@ impl Operations {
             bucket: Some(input.bucket),
             key: if_valid_in_xml(&input.key),
             upload_id: Some(upload_id.to_string()),
-            checksum_algorithm: checksum.map(|(kind, _)| algorithm_to_dto(kind)),
-            checksum_type: checksum
+            checksum_algorithm: checksum_options.map(|(kind, _)| algorithm_to_dto(kind)),
+            checksum_type: checksum_options
                 .map(|(_, is_full_object_checksum)| checksum_type_to_dto(is_full_object_checksum)),
             abort_date,
             abort_rule_id: abort_rule_id.flatten(),
@@ -117,13 +121,13 @@ impl Operations {
             WriteEncryption::for_part(&*self.backend, &access, &upload_view.headers, customer_key)
                 .await
                 .map_err(to_s3_error)?;
-        let destination = Destination::Part {
+        let destination = WriteDestination::Part {
             key,
             upload: upload_id,
             number: part_number,
         };
         let (put_result, mut headers) = self
-            .store(
+            .store_body(
                 &request,
                 &access,
                 (destination, &encryption),
@@ -172,7 +176,7 @@ impl Operations {
             .map(translate::parse_copy_range)
             .transpose()
             .map_err(to_s3_error)?;
-        let conditions = translate::parse_conditions(
+        let conditions = translate::parse_read_conditions(
             input.copy_source_if_match.as_ref(),
             input.copy_source_if_none_match.as_ref(),
             input.copy_source_if_modified_since.clone(),
@@ -181,21 +185,25 @@ impl Operations {
         let source_range = range.map_or(ReadRange::All, |(first, end)| {
             ReadRange::From(first, Some(end))
         });
-        let customer_key = self.customer_key(&request, COPY_SOURCE_KEY_HEADERS)?;
+        let source_customer_key = self.customer_key(&request, COPY_SOURCE_KEY_HEADERS)?;
         let copy_source = CopySourceSpec {
             conditions,
             range: source_range,
-            customer_key,
+            customer_key: source_customer_key,
             ..parse_copy_source(&request, &input.copy_source)?
         };
         let upload_view = self.find_upload(&access, &key, upload_id).await?;
         let checksum_kind = upload::part_checksum_kind(&upload_view, None).map_err(to_s3_error)?;
-        let customer_key = self.customer_key_for_read(&request)?;
-        let encryption =
-            WriteEncryption::for_part(&*self.backend, &access, &upload_view.headers, customer_key)
-                .await
-                .map_err(to_s3_error)?;
-        let build_target = |manifest: &Manifest, _: &Attributes| {
+        let source_customer_key = self.customer_key_for_read(&request)?;
+        let encryption = WriteEncryption::for_part(
+            &*self.backend,
+            &access,
+            &upload_view.headers,
+            source_customer_key,
+        )
+        .await
+        .map_err(to_s3_error)?;
+        let build_copy_target = |manifest: &Manifest, _: &Attributes| {
             if range.is_some_and(|(_, end)| end > manifest.size) {
                 let message = format!(
                     "Range specified is not valid for source object of size: {}",
@@ -204,7 +212,7 @@ impl Operations {
                 return Err(OpError::Invalid(message));
             }
             Ok(CopyTarget {
-                destination: Destination::Part {
+                destination: WriteDestination::Part {
                     key,
                     upload: upload_id,
                     number: part_number,
@@ -219,7 +227,7 @@ impl Operations {
                 &copy_source,
                 &access,
                 &encryption,
-                build_target,
+                build_copy_target,
             )
             .await;
         let (put_result, source_version_id) = copy_result.map_err(to_s3_error)?;
@@ -264,7 +272,7 @@ impl Operations {
                     .fill_encryption_and_checksum(&access, &key, &mut completion_result)
                     .await;
             }
-            let expiration = operations.expiration_headers(&access, &key).await;
+            let expiration = operations.look_up_expiration_headers(&access, &key).await;
             let expiration = expiration
                 .values()
                 .next()
@@ -277,7 +285,12 @@ impl Operations {
                 ..output
             })
         });
-        match tokio::time::timeout(EARLY_RESPONSE_DELAY.scaled(), &mut completion_future).await {
+        match tokio::time::timeout(
+            COMPLETION_EARLY_RESPONSE_DELAY.scaled(),
+            &mut completion_future,
+        )
+        .await
+        {
             Ok(output) => output.map(S3Response::new),
             Err(_) => {
                 let output = CompleteMultipartUploadOutput {
@@ -349,7 +362,7 @@ impl Operations {
     }
 }
 
-fn parse_completion(input: &CompleteMultipartUploadInput) -> S3Result<Completion> {
+fn parse_completion(input: &CompleteMultipartUploadInput) -> S3Result<CompleteUploadRequest> {
     let listed_parts = input
         .multipart_upload
         .as_ref()
@@ -372,9 +385,9 @@ fn parse_completion(input: &CompleteMultipartUploadInput) -> S3Result<Completion
         .as_ref()
         .map(|checksum_type| checksum_type.as_str() == s3s::dto::ChecksumType::FULL_OBJECT);
     let size = input.mpu_object_size.map(u64::try_from).transpose();
-    Ok(Completion {
+    Ok(CompleteUploadRequest {
         parts,
-        precondition: translate::parse_precondition(
+        precondition: translate::parse_write_precondition(
             input.if_match.as_ref(),
             input.if_none_match.as_ref(),
         )
@@ -441,7 +454,8 @@ fn completion_to_dto(
         checksum_sha256: checksums.sha256,
         checksum_type: checksums.checksum_type,
         version_id: completion_result.version_id.map(|id| id.to_string()),
-        server_side_encryption: encryption_header(METHOD_HEADER).map(ServerSideEncryption::from),
+        server_side_encryption: encryption_header(SSE_METHOD_HEADER)
+            .map(ServerSideEncryption::from),
         ssekms_key_id: encryption_header(KEY_ID_HEADER),
         bucket_key_enabled: encryption_header(BUCKET_KEY_HEADER).map(|_| true),
         ..CompleteMultipartUploadOutput::default()

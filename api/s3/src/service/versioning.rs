@@ -1,6 +1,6 @@
 //! Handlers for bucket versioning and ListObjectVersions.
 
-use super::listings::{KeyEncoding, non_empty, non_empty_string};
+use super::listings::{KeyEncoding, clone_if_non_empty, none_if_empty};
 use super::operations::{Operations, access_request};
 use super::translate::{self, algorithm_to_dto, etag_to_dto, timestamp_to_dto};
 use crate::errors::{self, to_s3_error};
@@ -28,7 +28,7 @@ impl Operations {
         request: S3Request<GetBucketVersioningInput>,
     ) -> S3Result<S3Response<GetBucketVersioningOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let settings = buckets::settings(&*self.backend, &access)
+        let settings = buckets::authorized_settings(&*self.backend, &access)
             .await
             .map_err(to_s3_error)?;
         let status = match settings.versioning {
@@ -127,10 +127,10 @@ impl Operations {
         }
         let key_encoding = KeyEncoding::new(input.encoding_type.as_ref())?;
         let limit = translate::parse_list_limit(input.max_keys, "max-keys").map_err(to_s3_error)?;
-        let version_marker = non_empty_string(input.version_id_marker.as_ref());
+        let version_marker = clone_if_non_empty(input.version_id_marker.as_ref());
         let version_marker =
             translate::parse_version_id(version_marker.as_deref()).map_err(to_s3_error)?;
-        let key_marker = non_empty_string(input.key_marker.as_ref());
+        let key_marker = clone_if_non_empty(input.key_marker.as_ref());
         if version_marker.is_some() && key_marker.is_none() {
             let message = "A version-id marker cannot be specified without a key marker.";
             return Err(to_s3_error(errors::rejection(
@@ -140,7 +140,7 @@ impl Operations {
         }
         let page_request = PageRequest {
             prefix: input.prefix.clone().unwrap_or_default(),
-            delimiter: non_empty_string(input.delimiter.as_ref()),
+            delimiter: clone_if_non_empty(input.delimiter.as_ref()),
             start_after: None,
             limit,
         };
@@ -150,23 +150,24 @@ impl Operations {
             .map_err(to_s3_error)?;
         let owner = self.bucket_owner_dto(&bucket);
 
-        let next_marker = page
-            .entries
-            .last()
-            .filter(|_| page.is_truncated)
-            .map(|last_entry| match last_entry {
-                VersionListEntry::Version(version) => {
-                    (&version.key, Some(version.attributes.id.to_marker()))
-                }
-                VersionListEntry::CommonPrefix(prefix) => (prefix, None),
-            });
-        let next_marker = next_marker.map(|(key, id)| (key_encoding.encode(key), id));
-        let delete_marker_flag = |entry: &VersionListEntry| match entry {
+        let next_page_marker =
+            page.entries
+                .last()
+                .filter(|_| page.is_truncated)
+                .map(|last_entry| match last_entry {
+                    VersionListEntry::Version(version) => (
+                        &version.key,
+                        Some(version.attributes.id.to_listing_marker()),
+                    ),
+                    VersionListEntry::CommonPrefix(prefix) => (prefix, None),
+                });
+        let next_page_marker = next_page_marker.map(|(key, id)| (key_encoding.encode(key), id));
+        let is_delete_marker = |entry: &VersionListEntry| match entry {
             VersionListEntry::Version(entry) => Some(entry.attributes.is_marker),
             VersionListEntry::CommonPrefix(_) => None,
         };
         let version_order =
-            VersionOrder(page.entries.iter().filter_map(delete_marker_flag).collect());
+            VersionOrder(page.entries.iter().filter_map(is_delete_marker).collect());
         let (mut versions, mut delete_markers, mut prefixes) = (Vec::new(), Vec::new(), Vec::new());
         for entry in page.entries {
             match entry {
@@ -191,12 +192,12 @@ impl Operations {
             max_keys: i32::try_from(limit).ok(),
             key_marker: Some(key_encoding.encode(input.key_marker.as_deref().unwrap_or_default())),
             version_id_marker: input.version_id_marker,
-            is_truncated: Some(next_marker.is_some()),
-            next_version_id_marker: next_marker.as_ref().and_then(|(_, id)| id.clone()),
-            next_key_marker: next_marker.map(|(key, _)| key),
-            versions: non_empty(versions),
-            delete_markers: non_empty(delete_markers),
-            common_prefixes: non_empty(prefixes),
+            is_truncated: Some(next_page_marker.is_some()),
+            next_version_id_marker: next_page_marker.as_ref().and_then(|(_, id)| id.clone()),
+            next_key_marker: next_page_marker.map(|(key, _)| key),
+            versions: none_if_empty(versions),
+            delete_markers: none_if_empty(delete_markers),
+            common_prefixes: none_if_empty(prefixes),
             ..ListObjectVersionsOutput::default()
         });
         response.extensions.insert(version_order);
@@ -281,7 +282,7 @@ fn version_to_dto(entry: VersionEntry, key_encoding: KeyEncoding, owner: &Owner)
         last_modified: Some(timestamp_to_dto(modified_ms)),
         storage_class: Some(ObjectVersionStorageClass::from(storage_class)),
         checksum_type: translate::listed_checksum_type(object_etag, &checksums),
-        checksum_algorithm: non_empty(checksums.into_iter().map(algorithm_to_dto).collect()),
+        checksum_algorithm: none_if_empty(checksums.into_iter().map(algorithm_to_dto).collect()),
         owner: Some(owner.clone()),
         ..ObjectVersion::default()
     }

@@ -8,7 +8,7 @@ use super::world::{Clock, borrow_world};
 /// Wall-clock time at which the simulation starts: 1 January 2026.
 const START_UNIX_TIME_NS: u64 = 1_767_225_600_000_000_000;
 /// Simulated time consumed by reading the clock.
-const READ_COST_NS: u64 = 25;
+const CLOCK_READ_COST_NS: u64 = 25;
 
 /// Returns the wall clock's offset from the monotonic clock, in nanoseconds.
 pub fn wall_clock_offset_ns(clock: Clock) -> u64 {
@@ -33,7 +33,7 @@ unsafe extern "C" fn clock_gettime(
     }
     let reading_ns = borrow_world(|world| {
         world.threads.spin_detector().reset();
-        world.now += READ_COST_NS;
+        world.now += CLOCK_READ_COST_NS;
         let clock = world.clock();
         let monotonic_ns = clock.reading_at(world.now);
         let is_wall_clock = matches!(clock_id, libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_COARSE);

@@ -49,27 +49,27 @@ pub enum FileKind {
 pub struct EpollSet {
     interests: BTreeMap<i32, Interest>,
     ready_fds: VecDeque<i32>,
-    waiters: Vec<usize>,
+    waiting_threads: Vec<usize>,
 }
 
 struct Interest {
     file_id: usize,
     events: u32,
-    data: u64,
-    is_queued: bool,
+    user_data: u64,
+    is_in_ready_list: bool,
 }
 
 /// The descriptor table, shared by all machines.
 #[derive(Default)]
-pub struct Descriptors {
+pub struct DescriptorTable {
     fds: Vec<Option<(usize, Machine)>>,
     files: BTreeMap<usize, OpenFile>,
     last_file_id: usize,
 }
 
-impl Descriptors {
+impl DescriptorTable {
     /// Creates an open file without a descriptor, and returns its id.
-    pub fn create(&mut self, kind: FileKind) -> usize {
+    pub fn create_open_file(&mut self, kind: FileKind) -> usize {
         self.last_file_id += 1;
         let file = OpenFile {
             ref_count: 0,
@@ -101,7 +101,7 @@ impl Descriptors {
 
     /// Prevents reuse of a descriptor, so that a killed machine's remaining threads cannot reach
     /// another machine's file through it.
-    pub fn retire(&mut self, fd: i32) {
+    pub fn retire_fd(&mut self, fd: i32) {
         self.fds[(fd - FIRST_FD) as usize] = Some((0, DEAD_MACHINE));
     }
 
@@ -201,11 +201,11 @@ impl World {
             let Some(interest) = epoll.interests.get_mut(&fd) else {
                 continue;
             };
-            if !interest.is_queued {
-                interest.is_queued = true;
+            if !interest.is_in_ready_list {
+                interest.is_in_ready_list = true;
                 epoll.ready_fds.push_back(fd);
             }
-            for waiter in std::mem::take(&mut epoll.waiters) {
+            for waiter in std::mem::take(&mut epoll.waiting_threads) {
                 self.threads.wake(waiter);
             }
         }
@@ -242,8 +242,8 @@ impl World {
                 let interest = Interest {
                     file_id,
                     events: event.events,
-                    data: event.u64,
-                    is_queued: false,
+                    user_data: event.u64,
+                    is_in_ready_list: false,
                 };
                 epoll.interests.insert(fd, interest);
             }
@@ -273,8 +273,8 @@ impl World {
             let Some(interest) = epoll.interests.get_mut(&fd) else {
                 continue;
             };
-            interest.is_queued = false;
-            let (file_id, events, data) = (interest.file_id, interest.events, interest.data);
+            interest.is_in_ready_list = false;
+            let (file_id, events, data) = (interest.file_id, interest.events, interest.user_data);
             let requested_events = events | (libc::EPOLLERR | libc::EPOLLHUP) as u32;
             let active_events = self.readiness(file_id) & requested_events;
             if active_events != 0 {
@@ -290,7 +290,7 @@ impl World {
         let epoll = self.epoll_set(epoll_id)?;
         for fd in fds_to_requeue {
             if let Some(interest) = epoll.interests.get_mut(&fd) {
-                interest.is_queued = true;
+                interest.is_in_ready_list = true;
                 epoll.ready_fds.push_back(fd);
             }
         }
@@ -301,16 +301,18 @@ impl World {
     pub fn add_epoll_waiter(&mut self, epoll_id: usize) {
         let current_thread = self.threads.current();
         if let Some(epoll) = self.epoll_set(epoll_id)
-            && !epoll.waiters.contains(&current_thread)
+            && !epoll.waiting_threads.contains(&current_thread)
         {
-            epoll.waiters.push(current_thread);
+            epoll.waiting_threads.push(current_thread);
         }
     }
 
     pub fn remove_epoll_waiter(&mut self, epoll_id: usize) {
         let current_thread = self.threads.current();
         if let Some(epoll) = self.epoll_set(epoll_id) {
-            epoll.waiters.retain(|waiter| *waiter != current_thread);
+            epoll
+                .waiting_threads
+                .retain(|waiter| *waiter != current_thread);
         }
     }
 

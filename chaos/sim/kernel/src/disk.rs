@@ -37,7 +37,7 @@ pub struct Inode {
     pub link_count: u64,
     /// Simulated time of the last write, in nanoseconds.
     pub modified_at: u64,
-    parent: u64,
+    parent_dir_inode: u64,
     open_count: usize,
     lock_holder_file_id: Option<usize>,
 }
@@ -92,7 +92,7 @@ impl Disks {
                 kind,
                 link_count: 1,
                 modified_at: 0,
-                parent: parent_inode,
+                parent_dir_inode: parent_inode,
                 open_count: 0,
                 lock_holder_file_id: None,
             },
@@ -106,7 +106,7 @@ impl Disks {
 
     /// Returns an errno if the machine has a disk fault that makes this call fail. `needs_space`
     /// says whether the call needs additional disk space.
-    pub fn inject_fault(
+    pub fn check_disk_fault(
         &self,
         machine: Machine,
         needs_space: bool,
@@ -119,7 +119,7 @@ impl Disks {
         }
     }
 
-    pub fn content(&mut self, inode: u64) -> Result<&mut FileContent, i32> {
+    pub fn file_content_mut(&mut self, inode: u64) -> Result<&mut FileContent, i32> {
         match &mut self.get(inode)?.kind {
             InodeKind::File(content) => Ok(content),
             InodeKind::Directory(_) => Err(libc::EISDIR),
@@ -151,7 +151,7 @@ impl Disks {
         };
         while let Some(name) = components.next() {
             let inode = match name {
-                ".." => Some(self.get(dir)?.parent),
+                ".." => Some(self.get(dir)?.parent_dir_inode),
                 name => self.dir(dir)?.entries.get(name).copied(),
             };
             last_entry = Entry { dir, name, inode };
@@ -182,7 +182,7 @@ impl Disks {
         directory.undo_records.push(previous_entries);
         for (_, inode) in changes {
             if let Some(inode) = inode {
-                self.get(*inode)?.parent = dir_inode;
+                self.get(*inode)?.parent_dir_inode = dir_inode;
             }
         }
         Ok(())
@@ -231,7 +231,7 @@ impl Disks {
     }
 
     /// Implements `flock`, without ever blocking. Returns 0 or `-errno`.
-    pub fn lock(&mut self, inode: u64, file_id: usize, is_acquiring: bool) -> i32 {
+    pub fn flock(&mut self, inode: u64, file_id: usize, is_acquiring: bool) -> i32 {
         let Ok(inode) = self.get(inode) else {
             return -libc::EBADF;
         };
@@ -288,7 +288,7 @@ mod tests {
 
     #[test]
     fn flushed_names_survive_power_cut_and_rename_is_atomic() {
-        let mut was_outcome_seen = [false; 2];
+        let mut saw_old_and_new_name = [false; 2];
         for seed in 0..32 {
             let mut disks = Disks::default();
             let file_inode =
@@ -309,8 +309,8 @@ mod tests {
                 .cloned()
                 .collect();
             assert_eq!(names.len(), 1);
-            was_outcome_seen[usize::from(names == ["new"])] = true;
+            saw_old_and_new_name[usize::from(names == ["new"])] = true;
         }
-        assert_eq!(was_outcome_seen, [true, true]);
+        assert_eq!(saw_old_and_new_name, [true, true]);
     }
 }

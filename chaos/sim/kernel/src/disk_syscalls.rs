@@ -15,16 +15,19 @@ const FLUSH_LATENCY_RANGE_NS: (u64, u64) = (80_000, 1_500_000);
 const NAME_BYTES_MAX: usize = 255;
 
 /// Handles a system call on a file or directory. Returns `None` for any other call.
-pub fn handle(syscall_number: libc::c_long, arguments: [usize; 6]) -> Option<SyscallResult> {
+pub fn handle_file_syscall(
+    syscall_number: libc::c_long,
+    arguments: [usize; 6],
+) -> Option<SyscallResult> {
     let [arg0, arg1, arg2, arg3, arg4, _] = arguments;
     let descriptor = arg0 as i32;
-    let is_real_fd = descriptor < FIRST_FD && descriptor > 2;
+    let is_host_fd = descriptor < FIRST_FD && descriptor > 2;
     let cwd = libc::AT_FDCWD;
     Some(match syscall_number {
         libc::SYS_open => open(cwd, arg0, arg1 as i32),
         libc::SYS_openat => open(descriptor, arg1, arg2 as i32),
         libc::SYS_ftruncate | libc::SYS_fstat | libc::SYS_fstatfs | libc::SYS_pwrite64
-            if is_real_fd =>
+            if is_host_fd =>
         {
             real_syscall(syscall_number, arguments)
         }
@@ -67,38 +70,44 @@ pub fn handle(syscall_number: libc::c_long, arguments: [usize; 6]) -> Option<Sys
         libc::SYS_lseek => seek(descriptor, arg1 as i64, arg2 as i32),
         libc::SYS_fsync | libc::SYS_fdatasync | libc::SYS_sync_file_range => flush(descriptor),
         libc::SYS_ftruncate => with_inode(descriptor, |world, inode| {
-            inject_fault(world, false)?;
-            world.disks.content(inode)?.resize(arg1 as u64);
+            check_disk_fault(world, false)?;
+            world.disks.file_content_mut(inode)?.resize(arg1 as u64);
             Ok(0)
         }),
         libc::SYS_fallocate => with_inode(descriptor, |world, inode| {
-            let needs_space = world.disks.content(inode)?.len < (arg2 + arg3) as u64;
-            inject_fault(world, needs_space)?;
-            let content = world.disks.content(inode)?;
+            let needs_space = world.disks.file_content_mut(inode)?.len < (arg2 + arg3) as u64;
+            check_disk_fault(world, needs_space)?;
+            let content = world.disks.file_content_mut(inode)?;
             if arg1 as i32 & libc::FALLOC_FL_KEEP_SIZE == 0 && content.len < (arg2 + arg3) as u64 {
                 content.resize((arg2 + arg3) as u64);
             }
             Ok(0)
         }),
-        libc::SYS_flock => lock(descriptor, arg1 as i32),
+        libc::SYS_flock => flock(descriptor, arg1 as i32),
         libc::SYS_fadvise64 | libc::SYS_fchmod | libc::SYS_fchown | libc::SYS_utimensat => 0,
         libc::SYS_fstat => with_inode(descriptor, |world, inode| stat(world, inode, arg1)),
         libc::SYS_newfstatat => {
-            with_path(descriptor, arg1, |world, inode| stat(world, inode, arg2))
+            with_inode_at_path(descriptor, arg1, |world, inode| stat(world, inode, arg2))
         }
         libc::SYS_stat | libc::SYS_lstat => {
-            with_path(cwd, arg0, |world, inode| stat(world, inode, arg1))
+            with_inode_at_path(cwd, arg0, |world, inode| stat(world, inode, arg1))
         }
         // If its first `statx` fails, the standard library calls `statx` again with a null path to
         // test whether the kernel supports the call.
         libc::SYS_statx if arg1 == 0 => to_syscall_result(Err(libc::EFAULT)),
-        libc::SYS_statx => with_path(descriptor, arg1, |world, inode| statx(world, inode, arg4)),
-        libc::SYS_statfs => with_path(cwd, arg0, |world, inode| statfs(world, inode, arg1)),
+        libc::SYS_statx => {
+            with_inode_at_path(descriptor, arg1, |world, inode| statx(world, inode, arg4))
+        }
+        libc::SYS_statfs => {
+            with_inode_at_path(cwd, arg0, |world, inode| statfs(world, inode, arg1))
+        }
         libc::SYS_fstatfs => with_inode(descriptor, |world, inode| statfs(world, inode, arg1)),
-        libc::SYS_access => with_path(cwd, arg0, |_, _| Ok(0)),
-        libc::SYS_faccessat | libc::SYS_faccessat2 => with_path(descriptor, arg1, |_, _| Ok(0)),
-        libc::SYS_readlink => with_path(cwd, arg0, |_, _| Err(libc::EINVAL)),
-        libc::SYS_readlinkat => with_path(descriptor, arg1, |_, _| Err(libc::EINVAL)),
+        libc::SYS_access => with_inode_at_path(cwd, arg0, |_, _| Ok(0)),
+        libc::SYS_faccessat | libc::SYS_faccessat2 => {
+            with_inode_at_path(descriptor, arg1, |_, _| Ok(0))
+        }
+        libc::SYS_readlink => with_inode_at_path(cwd, arg0, |_, _| Err(libc::EINVAL)),
+        libc::SYS_readlinkat => with_inode_at_path(descriptor, arg1, |_, _| Err(libc::EINVAL)),
         libc::SYS_getdents64 => getdents(descriptor, arg1, arg2),
         libc::SYS_mkdir => mkdir(cwd, arg0),
         libc::SYS_mkdirat => mkdir(descriptor, arg1),
@@ -118,15 +127,15 @@ pub fn handle(syscall_number: libc::c_long, arguments: [usize; 6]) -> Option<Sys
 }
 
 /// Returns an errno if the current machine has a disk fault that makes this call fail.
-fn inject_fault(world: &mut World, needs_space: bool) -> Result<(), i32> {
+fn check_disk_fault(world: &mut World, needs_space: bool) -> Result<(), i32> {
     let machine = world.machine();
     world
         .disks
-        .inject_fault(machine, needs_space, &mut world.random)
+        .check_disk_fault(machine, needs_space, &mut world.random)
 }
 
 /// Returns the inode that a descriptor refers to.
-fn inode_of(world: &mut World, fd: i32) -> Result<u64, i32> {
+fn inode_of_fd(world: &mut World, fd: i32) -> Result<u64, i32> {
     if fd == libc::AT_FDCWD {
         return Ok(ROOT_INODE);
     }
@@ -142,18 +151,18 @@ fn with_inode(
     operation: impl FnOnce(&mut World, u64) -> Result<usize, i32>,
 ) -> SyscallResult {
     to_syscall_result(borrow_world(|world| {
-        let inode = inode_of(world, fd)?;
+        let inode = inode_of_fd(world, fd)?;
         operation(world, inode)
     }))
 }
 
-fn with_path(
+fn with_inode_at_path(
     dirfd: i32,
     path_address: usize,
     operation: impl FnOnce(&mut World, u64) -> Result<usize, i32>,
 ) -> SyscallResult {
     to_syscall_result(borrow_world(|world| {
-        let base_dir = inode_of(world, dirfd)?;
+        let base_dir = inode_of_fd(world, dirfd)?;
         let inode = world
             .disks
             .resolve(base_dir, user::c_str(path_address))?
@@ -174,7 +183,7 @@ fn with_file_position(
                 inode,
                 is_appending: true,
                 ..
-            }) => (*inode, world.disks.content(*inode)?.len),
+            }) => (*inode, world.disks.file_content_mut(*inode)?.len),
             Some(FileKind::File {
                 inode, position, ..
             }) => (*inode, *position),
@@ -192,7 +201,7 @@ fn with_file_position(
 
 fn open(dirfd: i32, path_address: usize, flags: i32) -> SyscallResult {
     to_syscall_result(borrow_world(|world| {
-        let base_dir = inode_of(world, dirfd)?;
+        let base_dir = inode_of_fd(world, dirfd)?;
         let entry = world.disks.resolve(base_dir, user::c_str(path_address))?;
         let has_flag = |flag: i32| flags & flag == flag;
         if has_flag(libc::O_TMPFILE) {
@@ -207,7 +216,7 @@ fn open(dirfd: i32, path_address: usize, flags: i32) -> SyscallResult {
                 inode
             }
             None if has_flag(libc::O_CREAT) => {
-                inject_fault(world, true)?;
+                check_disk_fault(world, true)?;
                 let inode = world
                     .disks
                     .create_inode(disk::InodeKind::File(FileContent::default()), entry.dir);
@@ -219,7 +228,7 @@ fn open(dirfd: i32, path_address: usize, flags: i32) -> SyscallResult {
             None => return Err(libc::ENOENT),
         };
         if has_flag(libc::O_TRUNC) {
-            world.disks.content(inode)?.resize(0);
+            world.disks.file_content_mut(inode)?.resize(0);
         }
         world.disks.on_open(inode);
         let machine = world.machine();
@@ -228,7 +237,7 @@ fn open(dirfd: i32, path_address: usize, flags: i32) -> SyscallResult {
             position: 0,
             is_appending: has_flag(libc::O_APPEND),
         };
-        let file_id = world.descriptors.create(kind);
+        let file_id = world.descriptors.create_open_file(kind);
         Ok(world.descriptors.assign_fd(file_id, machine, true) as usize)
     }))
 }
@@ -239,8 +248,8 @@ fn read(
     offset: u64,
     iovecs: &[(usize, usize)],
 ) -> Result<usize, i32> {
-    inject_fault(world, false)?;
-    let content = world.disks.content(inode)?;
+    check_disk_fault(world, false)?;
+    let content = world.disks.file_content_mut(inode)?;
     let mut transferred_bytes = 0;
     for (address, length) in iovecs {
         let bytes_read = content.read(
@@ -263,10 +272,10 @@ fn write(
 ) -> Result<usize, i32> {
     let now = world.now;
     let total_len: usize = iovecs.iter().map(|iovec| iovec.1).sum();
-    let needs_space = world.disks.content(inode)?.len < offset + total_len as u64;
-    inject_fault(world, needs_space)?;
+    let needs_space = world.disks.file_content_mut(inode)?.len < offset + total_len as u64;
+    check_disk_fault(world, needs_space)?;
     world.disks.get(inode)?.modified_at = now;
-    let content = world.disks.content(inode)?;
+    let content = world.disks.file_content_mut(inode)?;
     let mut transferred_bytes = 0;
     for (address, length) in iovecs {
         content.write(
@@ -280,8 +289,11 @@ fn write(
 
 fn seek(fd: i32, offset: i64, whence: i32) -> SyscallResult {
     to_syscall_result(borrow_world(|world| {
-        let inode = inode_of(world, fd)?;
-        let file_size = world.disks.content(inode).map_or(0, |content| content.len);
+        let inode = inode_of_fd(world, fd)?;
+        let file_size = world
+            .disks
+            .file_content_mut(inode)
+            .map_or(0, |content| content.len);
         let file_id = world.descriptors.find(fd).ok_or(libc::EBADF)?;
         match world.descriptors.get(file_id).map(|file| &mut file.kind) {
             Some(FileKind::File { position, .. }) => {
@@ -302,11 +314,11 @@ fn seek(fd: i32, offset: i64, whence: i32) -> SyscallResult {
 /// Implements `fsync`. Writes made before the call are durable when it returns.
 fn flush(fd: i32) -> SyscallResult {
     let inode_and_latency = borrow_world(|world| {
-        let inode = inode_of(world, fd)?;
-        inject_fault(world, false)?;
+        let inode = inode_of_fd(world, fd)?;
+        check_disk_fault(world, false)?;
         let is_dirty = world
             .disks
-            .content(inode)
+            .file_content_mut(inode)
             .map_or(true, FileContent::start_flush);
         Ok((
             inode,
@@ -325,20 +337,20 @@ fn flush(fd: i32) -> SyscallResult {
         Err(errno) => return errno_result(errno),
     };
     pause(latency_ns);
-    borrow_world(|world| match world.disks.content(inode) {
+    borrow_world(|world| match world.disks.file_content_mut(inode) {
         Ok(content) => content.finish_flush(),
         Err(_) => drop(world.disks.flush_dir(inode)),
     });
     0
 }
 
-fn lock(fd: i32, operation: i32) -> SyscallResult {
+fn flock(fd: i32, operation: i32) -> SyscallResult {
     borrow_world(
-        |world| match (inode_of(world, fd), world.descriptors.find(fd)) {
+        |world| match (inode_of_fd(world, fd), world.descriptors.find(fd)) {
             (Ok(inode), Some(file_id)) => {
                 world
                     .disks
-                    .lock(inode, file_id, operation & libc::LOCK_UN == 0)
+                    .flock(inode, file_id, operation & libc::LOCK_UN == 0)
                     as SyscallResult
             }
             _ => errno_result(libc::EBADF),
@@ -347,7 +359,7 @@ fn lock(fd: i32, operation: i32) -> SyscallResult {
 }
 
 /// Returns the inode's mode, size, link count and modification time.
-fn attributes(world: &mut World, inode: u64) -> Result<(u32, u64, u64, u64), i32> {
+fn inode_attributes(world: &mut World, inode: u64) -> Result<(u32, u64, u64, u64), i32> {
     let inode_info = world.disks.get(inode)?;
     Ok(match &inode_info.kind {
         disk::InodeKind::File(content) => (
@@ -361,7 +373,7 @@ fn attributes(world: &mut World, inode: u64) -> Result<(u32, u64, u64, u64), i32
 }
 
 fn stat(world: &mut World, inode: u64, out_address: usize) -> Result<usize, i32> {
-    let (mode, size, link_count, modified_at) = attributes(world, inode)?;
+    let (mode, size, link_count, modified_at) = inode_attributes(world, inode)?;
     let mut buf: libc::stat = user::zeroed();
     (buf.st_dev, buf.st_ino, buf.st_mode, buf.st_nlink) = (1, inode, mode, link_count);
     (buf.st_size, buf.st_blksize, buf.st_blocks) = (size as i64, 4096, size.div_ceil(512) as i64);
@@ -371,7 +383,7 @@ fn stat(world: &mut World, inode: u64, out_address: usize) -> Result<usize, i32>
 }
 
 fn statx(world: &mut World, inode: u64, out_address: usize) -> Result<usize, i32> {
-    let (mode, size, link_count, modified_at) = attributes(world, inode)?;
+    let (mode, size, link_count, modified_at) = inode_attributes(world, inode)?;
     let mut buf: libc::statx = user::zeroed();
     (buf.stx_mask, buf.stx_dev_minor, buf.stx_ino) = (libc::STATX_BASIC_STATS, 1, inode);
     (buf.stx_mode, buf.stx_nlink, buf.stx_size) = (mode as u16, link_count as u32, size);
@@ -398,7 +410,7 @@ fn statfs(world: &mut World, _: u64, out_address: usize) -> Result<usize, i32> {
 fn getdents(fd: i32, out_address: usize, buffer_len: usize) -> SyscallResult {
     const DIRENT_HEADER_BYTES: usize = 19;
     to_syscall_result(borrow_world(|world| {
-        let inode = inode_of(world, fd)?;
+        let inode = inode_of_fd(world, fd)?;
         let dir_entries: Vec<(String, u64)> = world
             .disks
             .dir(inode)?
@@ -413,18 +425,18 @@ fn getdents(fd: i32, out_address: usize, buffer_len: usize) -> SyscallResult {
             return Err(libc::ENOTDIR);
         };
         let (mut filled_bytes, mut next_index) = (0, *position);
-        let mut records = Vec::new();
+        let mut dirents = Vec::new();
         for (name, inode) in dir_entries.iter().skip(next_index as usize) {
             let record_len = (DIRENT_HEADER_BYTES + name.len() + 1).next_multiple_of(8);
             if filled_bytes + record_len > buffer_len {
                 break;
             }
             next_index += 1;
-            records.push((filled_bytes, record_len, name, *inode, next_index));
+            dirents.push((filled_bytes, record_len, name, *inode, next_index));
             filled_bytes += record_len;
         }
         *position = next_index;
-        for (offset, record_len, name, inode, next_index) in records {
+        for (offset, record_len, name, inode, next_index) in dirents {
             let is_dir = world.disks.dir(inode).is_ok();
             let entry = user::bytes_mut(out_address + offset, record_len);
             entry.fill(0);
@@ -441,7 +453,7 @@ fn getdents(fd: i32, out_address: usize, buffer_len: usize) -> SyscallResult {
 
 fn mkdir(dirfd: i32, path_address: usize) -> SyscallResult {
     to_syscall_result(borrow_world(|world| {
-        let base_dir = inode_of(world, dirfd)?;
+        let base_dir = inode_of_fd(world, dirfd)?;
         let entry = world.disks.resolve(base_dir, user::c_str(path_address))?;
         if entry.inode.is_some() {
             return Err(libc::EEXIST);
@@ -459,7 +471,7 @@ fn mkdir(dirfd: i32, path_address: usize) -> SyscallResult {
 
 fn remove(dirfd: i32, path_address: usize, is_dir: bool) -> SyscallResult {
     to_syscall_result(borrow_world(|world| {
-        let base_dir = inode_of(world, dirfd)?;
+        let base_dir = inode_of_fd(world, dirfd)?;
         let entry = world.disks.resolve(base_dir, user::c_str(path_address))?;
         let inode = entry.inode.ok_or(libc::ENOENT)?;
         match (world.disks.dir(inode), is_dir) {
@@ -478,8 +490,10 @@ fn remove(dirfd: i32, path_address: usize, is_dir: bool) -> SyscallResult {
 
 fn rename(source: (i32, usize), destination: (i32, usize), flags: u32) -> SyscallResult {
     to_syscall_result(borrow_world(|world| {
-        let (old_base_dir, new_base_dir) =
-            (inode_of(world, source.0)?, inode_of(world, destination.0)?);
+        let (old_base_dir, new_base_dir) = (
+            inode_of_fd(world, source.0)?,
+            inode_of_fd(world, destination.0)?,
+        );
         let old_entry = world.disks.resolve(old_base_dir, user::c_str(source.1))?;
         let new_entry = world
             .disks

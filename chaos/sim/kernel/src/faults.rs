@@ -33,7 +33,7 @@ pub fn set_link_cut(source: Machine, destination: Machine, is_cut: bool) {
     with_world(|world| {
         world.network.set_cut(source, destination, is_cut);
         if is_cut {
-            world.probe_cut_streams(source, destination);
+            world.start_probing_streams_between(source, destination);
         }
     });
 }
@@ -44,14 +44,14 @@ pub fn set_extra_latency(machine: Machine, latency_ns: u64) {
 }
 
 /// Limits each of a machine's network links to `bytes_per_second`; 0 removes the limit.
-pub fn throttle(machine: Machine, bytes_per_second: u64) {
+pub fn limit_bandwidth(machine: Machine, bytes_per_second: u64) {
     with_world(|world| world.network.set_bandwidth_limit(machine, bytes_per_second));
 }
 
 /// While enabled, delays some TCP segments to and from a machine by several seconds, so that they
 /// may arrive after the sender has retried the request.
 pub fn set_tcp_segments_delayed(machine: Machine, is_delayed: bool) {
-    with_world(|world| world.network.set_delayed(machine, is_delayed));
+    with_world(|world| world.network.set_long_delays(machine, is_delayed));
 }
 
 /// Resets each of a machine's connections to other machines with probability 1/2. A request in
@@ -93,7 +93,7 @@ pub fn set_clock(machine: Machine, wall_offset_ns: i64, rate: u64) {
         let now = world.now;
         let clock = world.clocks.entry(machine).or_default();
         clock.last_rate_change = (now, clock.reading_at(now));
-        (clock.wall_offset_ns, clock.rate) = (wall_offset_ns, rate);
+        (clock.wall_offset_ns, clock.speed_per_1024) = (wall_offset_ns, rate);
     });
 }
 
@@ -115,7 +115,7 @@ impl World {
         self.threads.kill_machine(machine);
         for fd in self.descriptors.machine_fds(machine) {
             self.close(fd);
-            self.descriptors.retire(fd);
+            self.descriptors.retire_fd(fd);
         }
     }
 }

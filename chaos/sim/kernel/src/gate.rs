@@ -77,7 +77,7 @@ pub fn real_syscall(number: libc::c_long, arguments: [usize; 6]) -> isize {
 pub type SignalHandler = extern "C" fn(i32, *mut libc::siginfo_t, *mut libc::ucontext_t);
 
 /// Installs the `SIGSYS` handler, which simulates the system calls of threads that have called
-/// [`register_thread`]. Returns true on success.
+/// [`enable_dispatch_for_thread`]. Returns true on success.
 pub fn install_sigsys_handler() -> bool {
     install_signal_handler(libc::SIGSYS, on_sigsys)
 }
@@ -95,7 +95,7 @@ pub fn install_signal_handler(signal: i32, handler: SignalHandler) -> bool {
 }
 
 /// Enables syscall user dispatch for the calling thread. Returns true on success.
-pub fn register_thread() -> bool {
+pub fn enable_dispatch_for_thread() -> bool {
     let gate_address = tenfour_sim_gate_begin as *const () as usize;
     let gate_len = tenfour_sim_gate_end as *const () as usize - gate_address;
     let arguments = [
@@ -129,7 +129,7 @@ pub fn is_intercepting() -> bool {
 fn libc_syscall(number: libc::c_long, arguments: [usize; 6]) -> isize {
     let result = if is_intercepting() {
         stop_intercepting();
-        let result = super::syscalls::handle(number as usize, arguments);
+        let result = super::syscalls::handle_syscall(number as usize, arguments);
         start_intercepting();
         result
     } else {
@@ -211,7 +211,7 @@ extern "C" fn on_sigsys(_signal: i32, _info: *mut libc::siginfo_t, context: *mut
         read_register(libc::REG_R8),
         read_register(libc::REG_R9),
     ];
-    let result = super::syscalls::handle(read_register(libc::REG_RAX), arguments);
+    let result = super::syscalls::handle_syscall(read_register(libc::REG_RAX), arguments);
     registers[libc::REG_RAX as usize] = result as i64;
     start_intercepting();
 }

@@ -20,7 +20,7 @@ pub struct CpuList(Vec<usize>);
 
 impl CpuList {
     /// Returns the CPUs in this process's affinity mask.
-    pub fn for_process() -> Self {
+    pub fn from_affinity_mask() -> Self {
         // SAFETY: `cpu_set_t` is plain data, and the size passed is its size.
         let cpu_set = unsafe {
             let mut cpu_set: libc::cpu_set_t = std::mem::zeroed();
@@ -58,7 +58,7 @@ impl CpuList {
 
 /// Limits this process's CPU time. Also restricts malloc to one arena, so that allocation addresses
 /// do not depend on the calling thread.
-pub fn set_limits(max_cpu_time: Duration) {
+pub fn limit_cpu_time_and_malloc_arenas(max_cpu_time: Duration) {
     let limit = libc::rlimit {
         rlim_cur: max_cpu_time.as_secs(),
         rlim_max: max_cpu_time.as_secs(),
@@ -72,7 +72,7 @@ pub fn set_limits(max_cpu_time: Duration) {
 
 /// Returns whether tracing is enabled. Tracing is enabled by passing a regular file as descriptor 0
 /// (standard input); the trace is written to that descriptor.
-pub fn is_traced() -> bool {
+pub fn is_tracing_enabled() -> bool {
     // SAFETY: `stat` is plain data, and has the size that `fstat` expects.
     unsafe {
         let mut stat: libc::stat = std::mem::zeroed();

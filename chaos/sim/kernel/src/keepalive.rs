@@ -54,7 +54,11 @@ impl World {
     /// Starts probing the connections between two machines whose link was cut, so that the
     /// connections eventually time out. Skips connections that have neither keep-alive enabled nor
     /// data in flight.
-    pub fn probe_cut_streams(&mut self, first_machine: Machine, second_machine: Machine) {
+    pub fn start_probing_streams_between(
+        &mut self,
+        first_machine: Machine,
+        second_machine: Machine,
+    ) {
         for stream_id in self.descriptors.stream_ids() {
             let Some(socket) = self.descriptors.stream(stream_id) else {
                 continue;
@@ -70,7 +74,7 @@ impl World {
                 || self
                     .descriptors
                     .stream(peer)
-                    .is_some_and(|peer| peer.in_flight_bytes > 0);
+                    .is_some_and(|peer| peer.incoming_bytes > 0);
             if should_probe {
                 self.start_probing(stream_id);
             }

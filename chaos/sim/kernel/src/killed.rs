@@ -15,14 +15,14 @@ use super::world::{Machine, borrow_world};
 pub const DEAD_MACHINE: Machine = Machine::MAX;
 
 /// Returns whether the current thread belongs to a killed machine.
-pub fn is_killed() -> bool {
+pub fn is_current_thread_killed() -> bool {
     borrow_world(|world| world.machine() == DEAD_MACHINE)
 }
 
 /// Parks the current thread permanently if its machine was killed and this system call cannot come
 /// from sled.
 pub fn park_if_killed_outside_sled(syscall_number: libc::c_long, arguments: [usize; 6]) {
-    if is_killed() && !may_come_from_sled(syscall_number, arguments) {
+    if is_current_thread_killed() && !may_come_from_sled(syscall_number, arguments) {
         threads::park_forever();
     }
 }

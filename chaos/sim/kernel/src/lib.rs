@@ -33,7 +33,7 @@ mod trace;
 mod user;
 mod world;
 
-pub use network::address_of;
+pub use network::ip_of;
 pub use random::Random;
 pub use world::Machine;
 
@@ -51,16 +51,19 @@ pub fn init(seed: u64) -> Result<(), &'static str> {
     world::init(World {
         now: 0,
         random: Random::new(seed),
-        threads: threads::Threads::new(),
+        threads: threads::Scheduler::new(),
         events: BTreeMap::new(),
-        last_sequence: 0,
-        descriptors: descriptors::Descriptors::default(),
+        last_event_sequence: 0,
+        descriptors: descriptors::DescriptorTable::default(),
         disks: disk::Disks::default(),
         network: network::Network::default(),
         clocks: BTreeMap::new(),
-        trace: trace::Trace::new(host::is_traced()),
+        trace: trace::Trace::new(host::is_tracing_enabled()),
     });
-    if !gate::install_sigsys_handler() || !gate::register_thread() || !spin::start_sampling() {
+    if !gate::install_sigsys_handler()
+        || !gate::enable_dispatch_for_thread()
+        || !spin::start_sampling()
+    {
         return Err(
             "this kernel does not support syscall user dispatch: Linux 5.11 or later on x86-64 is \
              required",
@@ -132,7 +135,7 @@ pub fn finish() -> (Duration, u64, u64) {
     threads::deactivate();
     borrow_world(|world| {
         world.trace.flush();
-        let (step_count, digest) = world.trace.digest();
+        let (step_count, digest) = world.trace.step_count_and_digest();
         (Duration::from_nanos(world.now), step_count, digest)
     })
 }

@@ -1,7 +1,7 @@
 //! The network model: reachability, latency and bandwidth between machines.
 
 use super::random::Random;
-use super::sockets::Address;
+use super::sockets::SocketAddress;
 use super::world::Machine;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ const REMOTE_LATENCY_RANGE_NS: (u64, u64) = (30_000, 200_000);
 /// On average, one TCP segment in this many gets a latency from `LATENCY_SPIKE_RANGE_NS`.
 const SEGMENTS_PER_LATENCY_SPIKE: u64 = 200;
 const LATENCY_SPIKE_RANGE_NS: (u64, u64) = (1_000_000, 20_000_000);
-/// For the machines in `Network::delayed_machines`, one segment in this many is delayed so long
+/// For the machines in `Network::machines_with_long_delays`, one segment in this many is delayed so long
 /// that its sender may time out and retry.
 const SEGMENTS_PER_LONG_DELAY: u64 = 30;
 const LONG_DELAY_RANGE_NS: (u64, u64) = (200_000_000, 8_000_000_000);
@@ -20,14 +20,14 @@ const LONG_DELAY_RANGE_NS: (u64, u64) = (200_000_000, 8_000_000_000);
 #[derive(Default)]
 pub struct Network {
     /// File id of the listening socket at each address.
-    pub listeners: BTreeMap<Address, usize>,
+    pub listeners: BTreeMap<SocketAddress, usize>,
     /// Cut links, as (sender, receiver).
     cut_links: BTreeSet<(Machine, Machine)>,
     /// Extra latency of segments to and from each machine, in nanoseconds.
     extra_latency_ns: BTreeMap<Machine, u64>,
     /// Machines for which some segments arrive seconds late. Such a segment also holds up the later
     /// segments of its connection.
-    delayed_machines: BTreeSet<Machine>,
+    machines_with_long_delays: BTreeSet<Machine>,
     /// Bandwidth limit of each throttled machine's links, in bytes per second. Each direction is
     /// limited separately.
     bandwidth_limits: BTreeMap<Machine, u64>,
@@ -37,7 +37,7 @@ pub struct Network {
 }
 
 /// Returns the IPv4 address of machine N, which is 10.0.0.N.
-pub fn address_of(machine: Machine) -> u32 {
+pub fn ip_of(machine: Machine) -> u32 {
     (10 << 24) | machine as u32
 }
 
@@ -51,7 +51,8 @@ impl Network {
         if sender == receiver {
             return random.between(LOCAL_LATENCY_RANGE_NS.0, LOCAL_LATENCY_RANGE_NS.1);
         }
-        if (self.delayed_machines.contains(&sender) || self.delayed_machines.contains(&receiver))
+        if (self.machines_with_long_delays.contains(&sender)
+            || self.machines_with_long_delays.contains(&receiver))
             && random.once_in(SEGMENTS_PER_LONG_DELAY)
         {
             return random.between(LONG_DELAY_RANGE_NS.0, LONG_DELAY_RANGE_NS.1);
@@ -126,16 +127,16 @@ impl Network {
     }
 
     /// Enables or disables multi-second delays for some of a machine's segments.
-    pub fn set_delayed(&mut self, machine: Machine, is_delayed: bool) {
+    pub fn set_long_delays(&mut self, machine: Machine, is_delayed: bool) {
         if is_delayed {
-            self.delayed_machines.insert(machine)
+            self.machines_with_long_delays.insert(machine)
         } else {
-            self.delayed_machines.remove(&machine)
+            self.machines_with_long_delays.remove(&machine)
         };
     }
 
     /// Returns the machine that owns an address. A loopback address maps to `caller`.
-    pub fn machine_of(&self, (ip, _): Address, caller: Machine) -> Machine {
+    pub fn machine_of(&self, (ip, _): SocketAddress, caller: Machine) -> Machine {
         if ip >> 24 == 10 {
             (ip & 0xffff) as Machine
         } else {
@@ -144,7 +145,7 @@ impl Network {
     }
 
     /// Allocates an ephemeral port.
-    pub fn next_port(&mut self) -> u16 {
+    pub fn allocate_ephemeral_port(&mut self) -> u16 {
         self.port_counter = (self.port_counter + 1) % 20_000;
         40_000 + self.port_counter
     }

@@ -1,13 +1,16 @@
 //! System calls on sockets. Also handles reads and writes on eventfds and on the standard streams.
 
 use super::descriptors::FileKind;
-use super::sockets::{Address, Stream};
+use super::sockets::{SocketAddress, Stream};
 use super::syscalls::{SyscallResult, errno_result, install_descriptor, retry_blocking};
 use super::user;
 use super::world::{World, borrow_world};
 
 /// Handles a socket system call. Returns `None` for any other call.
-pub fn handle(syscall_number: libc::c_long, arguments: [usize; 6]) -> Option<SyscallResult> {
+pub fn handle_socket_syscall(
+    syscall_number: libc::c_long,
+    arguments: [usize; 6],
+) -> Option<SyscallResult> {
     let [arg0, arg1, arg2, arg3, ..] = arguments;
     let descriptor = arg0 as i32;
     Some(match syscall_number {
@@ -162,7 +165,7 @@ fn receive(fd: i32, iovecs: &[(usize, usize)], flags: i32) -> SyscallResult {
 
 fn send(fd: i32, iovecs: &[(usize, usize)]) -> SyscallResult {
     if (1..=2).contains(&fd) {
-        return trace_output(iovecs);
+        return append_output_to_trace(iovecs);
     }
     retry_blocking(fd, || {
         with_open_file(fd, |world, file_id| {
@@ -187,7 +190,7 @@ fn send(fd: i32, iovecs: &[(usize, usize)]) -> SyscallResult {
 }
 
 /// Adds a simulated process's stdout or stderr output to the trace.
-fn trace_output(iovecs: &[(usize, usize)]) -> SyscallResult {
+fn append_output_to_trace(iovecs: &[(usize, usize)]) -> SyscallResult {
     borrow_world(|world| {
         let (now, machine) = (world.now, world.machine());
         for (address, length) in iovecs {
@@ -222,7 +225,7 @@ fn accept(fd: i32, out_address: usize, length_address: usize, flags: i32) -> Sys
     })
 }
 
-fn read_sockaddr(sockaddr_address: usize) -> Address {
+fn read_sockaddr(sockaddr_address: usize) -> SocketAddress {
     let sockaddr: Option<libc::sockaddr_in> = user::read_value(sockaddr_address);
     sockaddr.map_or((0, 0), |sockaddr| {
         (
@@ -236,8 +239,8 @@ fn write_socket_address(
     world: &mut World,
     file_id: usize,
     wants_peer_address: bool,
-    out_address: usize,
-    length_address: usize,
+    sockaddr_out_ptr: usize,
+    length_out_ptr: usize,
 ) -> SyscallResult {
     let (ip, port) = match world.descriptors.get(file_id).map(|file| &file.kind) {
         Some(FileKind::Listener(listener)) => listener.address,
@@ -257,8 +260,8 @@ fn write_socket_address(
     sockaddr.sin_family = libc::AF_INET as u16;
     sockaddr.sin_port = port.to_be();
     sockaddr.sin_addr.s_addr = ip.to_be();
-    user::write_value(out_address, sockaddr);
-    user::write_value(length_address, size_of::<libc::sockaddr_in>() as u32);
+    user::write_value(sockaddr_out_ptr, sockaddr);
+    user::write_value(length_out_ptr, size_of::<libc::sockaddr_in>() as u32);
     0
 }
 

@@ -17,11 +17,11 @@ const RETRANSMIT_INTERVAL_NS: u64 = 100_000_000;
 const CONNECT_RETRIES_MAX: u32 = 20;
 
 /// An IPv4 address and port.
-pub type Address = (u32, u16);
+pub type SocketAddress = (u32, u16);
 
 /// A listening socket.
 pub struct Listener {
-    pub address: Address,
+    pub address: SocketAddress,
     /// Stream ids of the connections that have not been accepted yet.
     pub backlog: VecDeque<usize>,
 }
@@ -39,8 +39,8 @@ enum Segment {
 /// One end of a connection, or a socket that is not connected yet.
 pub struct Stream {
     pub machine: Machine,
-    pub local_address: Address,
-    pub remote_address: Address,
+    pub local_address: SocketAddress,
+    pub remote_address: SocketAddress,
     /// Id of the peer's stream, once connected.
     pub peer: Option<usize>,
     /// Pending errno, which the next call on this socket returns.
@@ -53,14 +53,14 @@ pub struct Stream {
     receive_queue: VecDeque<(Vec<u8>, usize)>,
     receive_queue_bytes: usize,
     /// Segments that are on their way to this end.
-    in_flight: VecDeque<Segment>,
-    pub(super) in_flight_bytes: usize,
-    last_arrival_ns: u64,
+    incoming_segments: VecDeque<Segment>,
+    pub(super) incoming_bytes: usize,
+    latest_scheduled_arrival_ns: u64,
     pub(super) is_connecting: bool,
     pub(super) is_broken: bool,
     received_fin: bool,
     is_write_shutdown: bool,
-    is_waiting_for_window: bool,
+    is_waiting_for_send_window: bool,
     /// Simulated time at which the peer was first found to be silent, in nanoseconds.
     pub(super) silent_since: Option<u64>,
 }
@@ -78,14 +78,14 @@ impl Stream {
             peer_machine: machine,
             receive_queue: VecDeque::new(),
             receive_queue_bytes: 0,
-            in_flight: VecDeque::new(),
-            in_flight_bytes: 0,
-            last_arrival_ns: 0,
+            incoming_segments: VecDeque::new(),
+            incoming_bytes: 0,
+            latest_scheduled_arrival_ns: 0,
             is_connecting: false,
             is_broken: false,
             received_fin: false,
             is_write_shutdown: false,
-            is_waiting_for_window: false,
+            is_waiting_for_send_window: false,
             silent_since: None,
         }
     }
@@ -97,7 +97,7 @@ impl Stream {
 
     /// Returns the bytes sent to this end and not yet read, including those in flight.
     pub fn unread_bytes(&self) -> usize {
-        self.receive_queue_bytes + self.in_flight_bytes
+        self.receive_queue_bytes + self.incoming_bytes
     }
 
     /// Returns the `epoll` event mask. `unread_by_peer` is the number of bytes that this end has
@@ -168,10 +168,10 @@ impl World {
         let machine = self.machine();
         let first_id = self
             .descriptors
-            .create(FileKind::Stream(Stream::new(machine)));
+            .create_open_file(FileKind::Stream(Stream::new(machine)));
         let second_id = self
             .descriptors
-            .create(FileKind::Stream(Stream::new(machine)));
+            .create_open_file(FileKind::Stream(Stream::new(machine)));
         for (stream, peer) in [(first_id, second_id), (second_id, first_id)] {
             if let Some(stream) = self.descriptors.stream(stream) {
                 stream.peer = Some(peer);
@@ -201,7 +201,7 @@ impl World {
         };
         let free_window_bytes = WINDOW_BYTES.saturating_sub(unread_bytes);
         if free_window_bytes == 0 {
-            sender.is_waiting_for_window = true;
+            sender.is_waiting_for_send_window = true;
             return -libc::EAGAIN as isize;
         }
         let mut data = Vec::new();
@@ -209,7 +209,7 @@ impl World {
             let chunk_len = buffer.len().min(free_window_bytes - data.len());
             data.extend_from_slice(&buffer[..chunk_len]);
         }
-        sender.is_waiting_for_window = data.len() == free_window_bytes;
+        sender.is_waiting_for_send_window = data.len() == free_window_bytes;
         let sent_bytes = data.len();
         self.send_segment(stream_id, peer, Segment::Data(data));
         sent_bytes as isize
@@ -258,7 +258,7 @@ impl World {
         if unread_bytes < WINDOW_BYTES / 3 * 2
             && let Some(peer) = peer
             && let Some(sender) = self.descriptors.stream(peer)
-            && std::mem::take(&mut sender.is_waiting_for_window)
+            && std::mem::take(&mut sender.is_waiting_for_send_window)
         {
             self.notify_watchers(peer);
         }
@@ -299,24 +299,24 @@ impl World {
                 .network
                 .reserve_transmission_time(self.now, machines, data.len());
         }
-        self.enqueue(receiver_id, segment, delay_ns);
+        self.schedule_segment_arrival(receiver_id, segment, delay_ns);
         // If the receiver's socket is already closed, the sender gets a reset after one round trip.
         if self.descriptors.stream(receiver_id).is_none() {
-            self.enqueue(sender_id, Segment::Reset, delay_ns * 2);
+            self.schedule_segment_arrival(sender_id, Segment::Reset, delay_ns * 2);
         }
     }
 
-    fn enqueue(&mut self, receiver_id: usize, segment: Segment, delay_ns: u64) {
+    fn schedule_segment_arrival(&mut self, receiver_id: usize, segment: Segment, delay_ns: u64) {
         let now = self.now;
         let Some(receiver) = self.descriptors.stream(receiver_id) else {
             return;
         };
-        let arrival_ns = (now + delay_ns).max(receiver.last_arrival_ns);
-        receiver.last_arrival_ns = arrival_ns;
+        let arrival_ns = (now + delay_ns).max(receiver.latest_scheduled_arrival_ns);
+        receiver.latest_scheduled_arrival_ns = arrival_ns;
         if let Segment::Data(data) = &segment {
-            receiver.in_flight_bytes += data.len();
+            receiver.incoming_bytes += data.len();
         }
-        receiver.in_flight.push_back(segment);
+        receiver.incoming_segments.push_back(segment);
         self.schedule(
             arrival_ns,
             Event::SegmentArrival {
@@ -346,9 +346,9 @@ impl World {
         let Some(receiver) = self.descriptors.stream(stream_id) else {
             return;
         };
-        match receiver.in_flight.pop_front() {
+        match receiver.incoming_segments.pop_front() {
             Some(Segment::Data(data)) => {
-                receiver.in_flight_bytes -= data.len();
+                receiver.incoming_bytes -= data.len();
                 if !receiver.is_broken {
                     receiver.receive_queue_bytes += data.len();
                     receiver.receive_queue.push_back((data, 0));
@@ -383,14 +383,14 @@ impl World {
         let Some(peer) = stream.peer.filter(|_| !stream.is_broken) else {
             return;
         };
-        let has_unread_data = stream.receive_queue_bytes > 0 || stream.in_flight_bytes > 0;
+        let has_unread_data = stream.receive_queue_bytes > 0 || stream.incoming_bytes > 0;
         if stream.is_write_shutdown && !has_unread_data {
             return;
         }
         let delay_ns = self
             .network
             .sample_latency_ns(&mut self.random, (stream.machine, stream.peer_machine));
-        self.enqueue(
+        self.schedule_segment_arrival(
             peer,
             if has_unread_data {
                 Segment::Reset
@@ -427,9 +427,9 @@ impl World {
     }
 
     /// Starts a non-blocking connect.
-    pub fn connect(&mut self, file_id: usize, remote_address: Address) -> i32 {
+    pub fn connect(&mut self, file_id: usize, remote_address: SocketAddress) -> i32 {
         let machine = self.machine();
-        let port = self.network.next_port();
+        let port = self.network.allocate_ephemeral_port();
         let peer_machine = self.network.machine_of(remote_address, machine);
         let Some(stream) = self.descriptors.stream(file_id) else {
             return -libc::EINVAL;
@@ -439,7 +439,7 @@ impl World {
             if remote_address.0 >> 24 == 127 {
                 remote_address.0
             } else {
-                super::network::address_of(machine)
+                super::network::ip_of(machine)
             },
             port,
         );
@@ -459,7 +459,7 @@ impl World {
         -libc::EINPROGRESS
     }
 
-    pub(super) fn on_connect(&mut self, file_id: usize, retry_count: u32) {
+    pub(super) fn on_syn_arrival(&mut self, file_id: usize, retry_count: u32) {
         let now = self.now;
         let Some(client) = self
             .descriptors
@@ -490,14 +490,16 @@ impl World {
             .network
             .sample_latency_ns(&mut self.random, (server_machine, client_machine));
         let Some(listener_id) = self.network.listeners.get(&server_address).copied() else {
-            self.enqueue(file_id, Segment::Reset, delay_ns);
+            self.schedule_segment_arrival(file_id, Segment::Reset, delay_ns);
             return;
         };
         let mut server_stream = Stream::new(server_machine);
         (server_stream.local_address, server_stream.remote_address) =
             (server_address, client_address);
         (server_stream.peer, server_stream.peer_machine) = (Some(file_id), client_machine);
-        let server_stream_id = self.descriptors.create(FileKind::Stream(server_stream));
+        let server_stream_id = self
+            .descriptors
+            .create_open_file(FileKind::Stream(server_stream));
         if let Some(file) = self.descriptors.get(server_stream_id) {
             file.ref_count = 1;
         }
@@ -510,7 +512,7 @@ impl World {
         if let Some(client) = self.descriptors.stream(file_id) {
             client.peer = Some(server_stream_id);
         }
-        self.enqueue(file_id, Segment::Connected, delay_ns);
+        self.schedule_segment_arrival(file_id, Segment::Connected, delay_ns);
     }
 
     /// Takes the next connection from a listener's backlog.

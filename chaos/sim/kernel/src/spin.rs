@@ -110,7 +110,7 @@ extern "C" fn on_sample(signal: i32, _info: *mut libc::siginfo_t, context: *mut 
     // The signal is sent to the process, so a parked thread may receive it. Forward it to the
     // running thread.
     let running_tid = threads::running_host_tid();
-    if running_tid != threads::host_thread_id() {
+    if running_tid != threads::calling_host_tid() {
         let pid = real_syscall(libc::SYS_getpid, [0; 6]) as usize;
         real_syscall(
             libc::SYS_tgkill,

@@ -21,7 +21,7 @@ const SLED_THREAD_NAME_PREFIX: &str = "sled-";
 pub type SyscallResult = isize;
 
 /// Handles one system call.
-pub fn handle(syscall_number: usize, arguments: [usize; 6]) -> SyscallResult {
+pub fn handle_syscall(syscall_number: usize, arguments: [usize; 6]) -> SyscallResult {
     let syscall_number = syscall_number as libc::c_long;
     match syscall_number {
         libc::SYS_mmap if arguments[4] as i32 >= FIRST_SIMULATED_FD => {
@@ -40,11 +40,11 @@ pub fn handle(syscall_number: usize, arguments: [usize; 6]) -> SyscallResult {
         | libc::SYS_set_robust_list
         | libc::SYS_memfd_create
         | libc::SYS_sigaltstack => return real_syscall(syscall_number, arguments),
-        libc::SYS_exit => threads::exit(),
+        libc::SYS_exit => threads::exit_thread(),
         // All machines share the standard library's stdout and stderr locks, and a thread holds one
         // of them during this write. The thread must therefore not be preempted or parked here.
         libc::SYS_write | libc::SYS_writev if matches!(arguments[0], 1 | 2) => {
-            return if killed::is_killed() {
+            return if killed::is_current_thread_killed() {
                 errno_result(libc::EBADF)
             } else {
                 dispatch(syscall_number, arguments)
@@ -190,8 +190,8 @@ fn dispatch(syscall_number: libc::c_long, arguments: [usize; 6]) -> SyscallResul
             user::write_value(arg0, uts_name);
             0
         }
-        _ => socket_syscalls::handle(syscall_number, arguments)
-            .or_else(|| disk_syscalls::handle(syscall_number, arguments))
+        _ => socket_syscalls::handle_socket_syscall(syscall_number, arguments)
+            .or_else(|| disk_syscalls::handle_file_syscall(syscall_number, arguments))
             .unwrap_or_else(|| {
                 abort(&format!(
                     "the simulation does not implement system call {syscall_number} (arguments: {arguments:x?})"
@@ -203,14 +203,14 @@ fn dispatch(syscall_number: libc::c_long, arguments: [usize; 6]) -> SyscallResul
 /// Creates an open file of the given kind, and returns a new descriptor for it.
 pub fn install_descriptor(kind: FileKind, is_blocking: bool) -> SyscallResult {
     borrow_world(|world| {
-        let (machine, file_id) = (world.machine(), world.descriptors.create(kind));
+        let (machine, file_id) = (world.machine(), world.descriptors.create_open_file(kind));
         world.descriptors.assign_fd(file_id, machine, is_blocking) as SyscallResult
     })
 }
 
 fn futex([address, op, value, timespec_address, ..]: [usize; 6]) -> SyscallResult {
     let op = op as i32;
-    let is_shared = op & libc::FUTEX_PRIVATE_FLAG == 0;
+    let is_pthread_join_wait = op & libc::FUTEX_PRIVATE_FLAG == 0;
     match op & !(libc::FUTEX_PRIVATE_FLAG | libc::FUTEX_CLOCK_REALTIME) {
         libc::FUTEX_WAKE | libc::FUTEX_WAKE_BITSET => {
             borrow_world(|world| world.threads.wake_futex_waiters(address, value) as SyscallResult)
@@ -233,7 +233,11 @@ fn futex([address, op, value, timespec_address, ..]: [usize; 6]) -> SyscallResul
                     }
                 })
             });
-            borrow_world(|world| world.threads.add_futex_waiter(address, is_shared));
+            borrow_world(|world| {
+                world
+                    .threads
+                    .add_futex_waiter(address, is_pthread_join_wait);
+            });
             if wait(deadline) {
                 return 0;
             }

@@ -44,10 +44,10 @@ struct Thread {
 }
 
 /// The scheduler's state.
-pub struct Threads {
+pub struct Scheduler {
     threads_by_id: Vec<Thread>,
     run_queue: Vec<usize>,
-    current: usize,
+    current_thread_id: usize,
     /// TID of a real thread that is exiting. The next thread to run waits until the exit is
     /// complete, so that the exited thread's memory is reused deterministically.
     exiting_tid: Option<i32>,
@@ -68,25 +68,25 @@ static RUNNING_TID: AtomicI32 = AtomicI32::new(0);
 /// Whether threads and clocks are being simulated.
 static IS_ACTIVE: AtomicBool = AtomicBool::new(false);
 
-impl Threads {
+impl Scheduler {
     /// Creates the scheduler, with the calling thread as the first thread, on machine 0.
     pub fn new() -> Self {
         let mut threads = Self {
             threads_by_id: Vec::with_capacity(4096),
             run_queue: Vec::with_capacity(4096),
-            current: 0,
+            current_thread_id: 0,
             exiting_tid: None,
             futex_waiters: BTreeMap::new(),
             join_futexes: Vec::new(),
             frozen_machines: BTreeMap::new(),
         };
-        threads.add(0, host_thread_id());
+        threads.add_thread(0, calling_host_tid());
         threads.set_current(0);
         threads.run_queue.clear();
         threads
     }
 
-    fn add(&mut self, machine: Machine, host_tid: i32) -> &'static AtomicU32 {
+    fn add_thread(&mut self, machine: Machine, host_tid: i32) -> &'static AtomicU32 {
         let turn_futex: &'static AtomicU32 = Box::leak(Box::default());
         self.run_queue.push(self.threads_by_id.len());
         self.threads_by_id.push(Thread {
@@ -103,27 +103,27 @@ impl Threads {
 
     /// Returns the current thread's machine.
     pub fn machine(&self) -> Machine {
-        self.threads_by_id[self.current].machine
+        self.threads_by_id[self.current_thread_id].machine
     }
 
     /// Returns the current thread's spin detector.
     pub fn spin_detector(&mut self) -> &mut SpinDetector {
-        &mut self.threads_by_id[self.current].spin_detector
+        &mut self.threads_by_id[self.current_thread_id].spin_detector
     }
 
     fn set_current(&mut self, thread_id: usize) -> &'static AtomicU32 {
-        self.current = thread_id;
+        self.current_thread_id = thread_id;
         RUNNING_TID.store(self.threads_by_id[thread_id].host_tid, Ordering::Relaxed);
         self.threads_by_id[thread_id].turn_futex
     }
 
     pub fn current(&self) -> usize {
-        self.current
+        self.current_thread_id
     }
 
     /// Moves the current thread to `machine`. Threads that it spawns inherit the machine.
     pub fn move_current_to(&mut self, machine: Machine) {
-        self.threads_by_id[self.current].machine = machine;
+        self.threads_by_id[self.current_thread_id].machine = machine;
     }
 
     /// Wakes a thread. Does nothing if the thread is not waiting.
@@ -165,7 +165,7 @@ impl Threads {
         self.futex_waiters
             .entry(address)
             .or_default()
-            .push_back(self.current);
+            .push_back(self.current_thread_id);
         if is_join {
             self.join_futexes.push(address);
         }
@@ -173,7 +173,7 @@ impl Threads {
 
     /// Removes the current thread from a futex word's queue.
     pub fn remove_futex_waiter(&mut self, address: usize) {
-        let current_thread = self.current;
+        let current_thread = self.current_thread_id;
         if let Some(waiters) = self.futex_waiters.get_mut(&address) {
             waiters.retain(|waiter| *waiter != current_thread);
         }
@@ -259,7 +259,7 @@ impl World {
 /// waiting.
 fn switch_thread() {
     let (own_turn_futex, next_turn_futex) = borrow_world(|world| {
-        let current_id = world.threads.current;
+        let current_id = world.threads.current_thread_id;
         let next_thread = world.pick_next_thread();
         (
             world.threads.threads_by_id[current_id].turn_futex,
@@ -311,7 +311,7 @@ fn reap_exiting_thread() {
 /// if it was woken, and `false` on timeout.
 pub fn wait(deadline: Option<u64>) -> bool {
     borrow_world(|world| {
-        let current_id = world.threads.current;
+        let current_id = world.threads.current_thread_id;
         let thread = &mut world.threads.threads_by_id[current_id];
         thread.state = State::Waiting;
         thread.is_woken = false;
@@ -328,7 +328,7 @@ pub fn wait(deadline: Option<u64>) -> bool {
         }
     });
     switch_thread();
-    borrow_world(|world| world.threads.threads_by_id[world.threads.current].is_woken)
+    borrow_world(|world| world.threads.threads_by_id[world.threads.current_thread_id].is_woken)
 }
 
 /// Blocks the current thread for the given simulated time.
@@ -364,7 +364,7 @@ pub fn yield_now() {
 
 fn reschedule() {
     borrow_world(|world| {
-        let current = world.threads.current;
+        let current = world.threads.current_thread_id;
         world.threads.run_queue.push(current);
     });
     switch_thread();
@@ -373,7 +373,7 @@ fn reschedule() {
 /// Parks the current thread permanently, without freeing its stack or anything that it holds.
 pub fn park_forever() -> ! {
     borrow_world(|world| {
-        let current = world.threads.current;
+        let current = world.threads.current_thread_id;
         world.threads.threads_by_id[current].state = State::Dead;
     });
     loop {
@@ -382,11 +382,11 @@ pub fn park_forever() -> ! {
 }
 
 /// Gives the turn to the next thread, and exits the real thread.
-pub fn exit() -> ! {
+pub fn exit_thread() -> ! {
     let next_turn_futex = borrow_world(|world| {
         let threads = &mut world.threads;
-        threads.threads_by_id[threads.current].state = State::Dead;
-        threads.exiting_tid = Some(threads.threads_by_id[threads.current].host_tid);
+        threads.threads_by_id[threads.current_thread_id].state = State::Dead;
+        threads.exiting_tid = Some(threads.threads_by_id[threads.current_thread_id].host_tid);
         let next_thread = world.pick_next_thread();
         world.threads.set_current(next_thread)
     });
@@ -417,7 +417,7 @@ pub fn running_host_tid() -> i32 {
 }
 
 /// Returns the id of the calling real thread.
-pub fn host_thread_id() -> i32 {
+pub fn calling_host_tid() -> i32 {
     real_syscall(libc::SYS_gettid, [0; 6]) as i32
 }
 
@@ -456,7 +456,7 @@ unsafe extern "C" fn pthread_create(
         // SAFETY: the caller's arguments are passed on unchanged.
         return unsafe { real_pthread_create(thread, attributes, start_routine, argument) };
     }
-    let turn_futex = borrow_world(|world| world.threads.add(world.machine(), 0));
+    let turn_futex = borrow_world(|world| world.threads.add_thread(world.machine(), 0));
     let spawn_info: &'static SpawnInfo = Box::leak(Box::new(SpawnInfo {
         start_routine,
         argument,
@@ -488,13 +488,13 @@ unsafe extern "C" fn pthread_create(
 extern "C" fn thread_main(spawn_info: *mut c_void) -> *mut c_void {
     // SAFETY: `pthread_create` above passes a leaked `SpawnInfo`.
     let spawn_info = unsafe { &*spawn_info.cast::<SpawnInfo>() };
-    if !gate::register_thread() {
+    if !gate::enable_dispatch_for_thread() {
         super::abort("failed to enable syscall user dispatch for a new thread");
     }
     spawn_info.has_started.store(true, Ordering::Release);
     await_turn(spawn_info.turn_futex);
     borrow_world(|world| {
-        let (current_id, host_tid) = (world.threads.current, host_thread_id());
+        let (current_id, host_tid) = (world.threads.current_thread_id, calling_host_tid());
         world.threads.threads_by_id[current_id].host_tid = host_tid;
         RUNNING_TID.store(host_tid, Ordering::Relaxed);
     });

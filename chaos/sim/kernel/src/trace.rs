@@ -19,7 +19,7 @@ pub struct Trace {
     digest: u64,
     step_count: u64,
     buffer: Vec<u8>,
-    is_enabled: bool,
+    is_log_enabled: bool,
 }
 
 impl Trace {
@@ -28,7 +28,7 @@ impl Trace {
             digest: 0xcbf2_9ce4_8422_2325,
             step_count: 0,
             buffer: Vec::with_capacity(BUFFER_BYTES),
-            is_enabled: is_log_enabled,
+            is_log_enabled,
         }
     }
 
@@ -43,12 +43,12 @@ impl Trace {
     }
 
     pub fn is_enabled(&self) -> bool {
-        self.is_enabled
+        self.is_log_enabled
     }
 
     /// Appends a line to the text log.
     pub fn log_line(&mut self, now_ns: u64, source: &str, message: std::fmt::Arguments<'_>) {
-        if !self.is_enabled {
+        if !self.is_log_enabled {
             return;
         }
         if self.buffer.len() + LINE_BYTES_MAX > BUFFER_BYTES {
@@ -91,7 +91,7 @@ impl Trace {
     }
 
     /// Returns the number of steps and their digest.
-    pub fn digest(&self) -> (u64, u64) {
+    pub fn step_count_and_digest(&self) -> (u64, u64) {
         (self.step_count, self.digest)
     }
 }

@@ -3,11 +3,11 @@
 //! Only one thread runs at a time, so no lock is needed; [`borrow_world`] asserts that the state is
 //! not borrowed twice.
 
-use super::descriptors::Descriptors;
+use super::descriptors::DescriptorTable;
 use super::disk::Disks;
 use super::network::Network;
 use super::random::Random;
-use super::threads::Threads;
+use super::threads::Scheduler;
 use super::trace::Trace;
 use std::cell::UnsafeCell;
 use std::collections::BTreeMap;
@@ -22,12 +22,12 @@ pub struct World {
     pub now: u64,
     /// The source of all randomness, initialised from the seed.
     pub random: Random,
-    pub threads: Threads,
+    pub threads: Scheduler,
     /// Pending events, keyed by time and sequence number.
     pub events: BTreeMap<(u64, u64), Event>,
     /// Sequence number of the most recently scheduled event.
-    pub last_sequence: u64,
-    pub descriptors: Descriptors,
+    pub last_event_sequence: u64,
+    pub descriptors: DescriptorTable,
     pub disks: Disks,
     pub network: Network,
     pub clocks: BTreeMap<Machine, Clock>,
@@ -53,7 +53,7 @@ pub struct Clock {
     /// Wall-clock skew in nanoseconds; positive means ahead.
     pub wall_offset_ns: i64,
     /// Nanoseconds by which this clock advances per 1024 ns of world time; 1024 means no drift.
-    pub rate: u64,
+    pub speed_per_1024: u64,
     /// The world time at which `rate` last changed, and this clock's reading at that time, in
     /// nanoseconds.
     pub last_rate_change: (u64, u64),
@@ -63,7 +63,7 @@ impl Default for Clock {
     fn default() -> Self {
         Self {
             wall_offset_ns: 0,
-            rate: 1024,
+            speed_per_1024: 1024,
             last_rate_change: (0, 0),
         }
     }
@@ -72,7 +72,7 @@ impl Default for Clock {
 impl Clock {
     /// Returns the monotonic clock's reading at world time `now_ns`.
     pub fn reading_at(&self, now_ns: u64) -> u64 {
-        self.last_rate_change.1 + (now_ns - self.last_rate_change.0) * self.rate / 1024
+        self.last_rate_change.1 + (now_ns - self.last_rate_change.0) * self.speed_per_1024 / 1024
     }
 
     /// Returns the world time at which the monotonic clock reaches `reading`.
@@ -81,7 +81,7 @@ impl Clock {
             + reading
                 .saturating_sub(self.last_rate_change.1)
                 .saturating_mul(1024)
-                .div_ceil(self.rate)
+                .div_ceil(self.speed_per_1024)
     }
 }
 
@@ -127,9 +127,9 @@ pub fn try_borrow_world<T>(operation: impl FnOnce(&mut World) -> T) -> Option<T>
 impl World {
     /// Schedules `event` at world time `time_ns`, or immediately if that time is in the past.
     pub fn schedule(&mut self, time_ns: u64, event: Event) {
-        self.last_sequence += 1;
+        self.last_event_sequence += 1;
         self.events
-            .insert((time_ns.max(self.now), self.last_sequence), event);
+            .insert((time_ns.max(self.now), self.last_event_sequence), event);
     }
 
     /// Returns the current thread's machine.
@@ -165,7 +165,7 @@ impl World {
             Event::Connect {
                 stream,
                 retry_count,
-            } => self.on_connect(stream, retry_count),
+            } => self.on_syn_arrival(stream, retry_count),
             Event::Probe { stream } => self.probe(stream),
         }
     }

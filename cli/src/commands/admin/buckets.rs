@@ -12,7 +12,7 @@ use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_metadata_client::api::{Bucket, BucketState, ClusterCommand, Config, User};
 use tenfour_ops::dates::iso_date;
 use tenfour_ops::rejection::Rejection;
-use tenfour_ops::requester::{Requester, directory, root_user};
+use tenfour_ops::requester::{Requester, iam_directory, root_user};
 use tenfour_ops::{acls, buckets, now_ms};
 use tenfour_rdma::Fabric;
 use tenfour_types::{BucketName, Versioning};
@@ -184,7 +184,7 @@ fn resolve_owner<'a>(config: &'a Config, name_or_key: Option<&str>) -> Result<(&
         .users
         .get(&any_access_key(config, name_or_key)?)
         .context("no such user")?;
-    let directory = directory(config);
+    let directory = iam_directory(config);
     let Some(owner_id) = directory.owner_id(&user.access_key) else {
         bail!(
             "{name_or_key} is an IAM user, and IAM users cannot own buckets; create the bucket as \

@@ -17,21 +17,21 @@ pub enum CollectCommand {
 pub async fn run(session: &Session, command: CollectCommand) -> Result<()> {
     let CollectCommand::Resume = command;
     let metadata = session.metadata().await?;
-    let ClusterResponse::StateMark(previous_mark) =
+    let ClusterResponse::StateMark(previous_state_mark) =
         metadata.cluster_query(ClusterQuery::StateMark).await?
     else {
         bail!("unexpected response type from the metadata service");
     };
-    let state_mark = StateMark {
+    let new_state_mark = StateMark {
         mark: rand::random(),
         adopts_all: true,
     };
     let set_mark_command = ClusterCommand::SetStateMark {
-        expected_mark: previous_mark.map(|previous| previous.mark),
-        state_mark,
+        expected_mark: previous_state_mark.map(|previous| previous.mark),
+        state_mark: new_state_mark,
     };
     match metadata.cluster_command(set_mark_command).await? {
-        Ok(ClusterSuccess::StateMark(current_mark)) if current_mark == state_mark => {
+        Ok(ClusterSuccess::StateMark(current_mark)) if current_mark == new_state_mark => {
             outln!(
                 session,
                 "the nodes will now treat the current metadata as authoritative and resume garbage \

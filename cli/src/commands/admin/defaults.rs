@@ -59,7 +59,7 @@ pub(super) async fn run(session: &Session, arguments: DefaultsArguments) -> Resu
             let documents = vec![(DOCUMENT_NAME.to_owned(), Some(new_defaults.to_text()))];
             let revision = config.identities.revision;
             let change = IdentityChange {
-                revision,
+                expected_revision: revision,
                 documents,
                 ..IdentityChange::default()
             };

@@ -122,7 +122,7 @@ mod tests {
     use clap::{Command, Subcommand as _};
 
     #[test]
-    fn help_describes_what_changes_and_what_stays() {
+    fn help_mentions_noncurrent_versions_and_last_modified() {
         let mut admin_command = AdminCommand::augment_subcommands(Command::new("admin"));
         let help = admin_command
             .find_subcommand_mut("encrypt")

@@ -22,16 +22,16 @@ async fn fetch_nodes_and_disks(session: &Session) -> Result<(Vec<Value>, Vec<Val
     let host_names = HostNames::load(session, &*metadata.refresh_config().await?);
     let (mut nodes, mut disks) = (Vec::new(), Vec::new());
     for (id, node) in &overview.health.status.map.nodes {
-        let (host, status) = (host_names.host_of(*id, node), overview.node_json(*id, node));
-        let node_disks = status["targets"]
+        let (host, node_status) = (host_names.host_of(*id, node), overview.node_json(*id, node));
+        let node_disks = node_status["targets"]
             .as_array()
             .map(Vec::as_slice)
             .unwrap_or_default();
-        let is_suspect = status["suspected"] == true;
+        let is_suspect = node_status["suspected"] == true;
         let state = if is_suspect {
             json!("suspect")
         } else {
-            status["state"].clone()
+            node_status["state"].clone()
         };
         let is_serving = !is_suspect && state != "DOWN" && state != "out";
         let disk_json = |disk: &Value| {
@@ -65,7 +65,7 @@ async fn fetch_nodes_and_disks(session: &Session) -> Result<(Vec<Value>, Vec<Val
         nodes.push(json!({
             "id": id.0, "host": host, "rack": node.rack, "state": state, "disks": node_disks.len(),
             "used_bytes": sum_disk_field("used_bytes"), "capacity_bytes": sum_disk_field("capacity_bytes"),
-            "shards_to_rebuild": status["shards_left"], "endpoints": node.endpoints,
+            "shards_to_rebuild": node_status["shards_left"], "endpoints": node.endpoints,
         }));
         disks.extend(node_disks);
     }
@@ -134,16 +134,16 @@ pub(super) async fn list_disks(session: &Session) -> Result<()> {
 
 pub(super) async fn list_replicas(session: &Session) -> Result<()> {
     let status = session.metadata().await?.status().await?;
-    let group_zero_status = status.group(MetaGroupId(0));
+    let cluster_group_status = status.group(MetaGroupId(0));
     let mut members: Vec<(u64, &str)> = Vec::new();
     members.extend(
-        group_zero_status
+        cluster_group_status
             .iter()
             .flat_map(|group| &group.voters)
             .map(|id| (*id, "voter")),
     );
     members.extend(
-        group_zero_status
+        cluster_group_status
             .iter()
             .flat_map(|group| &group.learners)
             .map(|id| (*id, "learner")),

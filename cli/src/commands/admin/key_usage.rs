@@ -28,7 +28,7 @@ pub struct KeyUsageArguments {
 
 /// Totals for one bucket, encryption mode and key.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-struct Usage {
+struct KeyUsage {
     bucket: String,
     /// `SSE-S3`, `SSE-KMS`, `SSE-C` or `none`.
     encryption: &'static str,
@@ -41,7 +41,7 @@ struct Usage {
 }
 
 /// One bucket's usage, by encryption mode and key.
-type UsageByKey = BTreeMap<(&'static str, Option<String>), Usage>;
+type UsageByKey = BTreeMap<(&'static str, Option<String>), KeyUsage>;
 
 pub(super) async fn run(session: &Session, arguments: KeyUsageArguments) -> Result<()> {
     let metadata = session.metadata().await?;
@@ -123,11 +123,11 @@ fn add_version(usage_by_key: &mut UsageByKey, bucket: &BucketName, entry: &Versi
             EncryptionKind::Customer => ("SSE-C", None),
         },
     };
-    let empty_usage = || Usage {
+    let empty_usage = || KeyUsage {
         bucket: bucket.to_string(),
         encryption,
         key: key_id.clone(),
-        ..Usage::default()
+        ..KeyUsage::default()
     };
     let usage = usage_by_key
         .entry((encryption, key_id.clone()))
@@ -137,8 +137,8 @@ fn add_version(usage_by_key: &mut UsageByKey, bucket: &BucketName, entry: &Versi
     usage.bytes += entry.size;
 }
 
-fn print_usage(session: &Session, usages: &[Usage], key_id: Option<&str>) {
-    let format_row = |usage: &Usage| {
+fn print_usage(session: &Session, usages: &[KeyUsage], key_id: Option<&str>) {
+    let format_row = |usage: &KeyUsage| {
         vec![
             usage.bucket.clone(),
             usage.encryption.to_owned(),

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tenfour_ops::dates::iso_date;
 
 use tenfour_daemon::report::keys::buckets_using_key;
-use tenfour_kms::deletion::delete_after;
+use tenfour_kms::deletion::schedule_deletion;
 use tenfour_kms::keyring::{
     DEFAULT_KEY_ID, DELETION_TIME_UNSET, DocumentChanges, KeyState, Keyring, KeyringKey,
 };
@@ -137,7 +137,7 @@ async fn commit_key_change(
     update: impl Fn(&KeyringKey) -> Result<KeyringKey, KeyError> + Send + Sync,
 ) -> Result<()> {
     commit_keyring_changes(session, |keyring| {
-        update(keyring.find(id)?).map(|key| keyring.put_changes(&key))
+        update(keyring.find(id)?).map(|key| keyring.changes_to_store_key(&key))
     })
     .await
 }
@@ -276,8 +276,8 @@ async fn list_keys(session: &Session) -> Result<()> {
     Ok(())
 }
 
-async fn check_keys_and_services(session: &Session, keys: KeysConfig) -> Result<()> {
-    let master_keys = keys.master_keys;
+async fn check_keys_and_services(session: &Session, key_settings: KeysConfig) -> Result<()> {
+    let master_keys = key_settings.master_keys;
     let (mut key_reports, mut service_reports) = (Vec::new(), Vec::new());
     let keyring = Keyring::from_config(&*session.metadata().await?.refresh_config().await?);
     let mut is_healthy = true;
@@ -292,7 +292,7 @@ async fn check_keys_and_services(session: &Session, keys: KeysConfig) -> Result<
         }
     );
     for key in keyring.keys() {
-        let result = key.check_unsealable(&master_keys);
+        let result = key.check_can_unseal(&master_keys);
         key_reports
             .push(json!({ "id": key.id, "error": result.as_ref().err().map(ToString::to_string) }));
         match result {
@@ -303,7 +303,7 @@ async fn check_keys_and_services(session: &Session, keys: KeysConfig) -> Result<
             }
         }
     }
-    for (service, self_test_result) in Services::new(&keys.services)?.self_test().await {
+    for (service, self_test_result) in Services::new(&key_settings.services)?.self_test().await {
         service_reports.push(json!({ "service": service, "error": self_test_result.as_ref().err().map(ToString::to_string) }));
         match self_test_result {
             Ok(elapsed) => outln!(
@@ -369,7 +369,7 @@ async fn schedule_key_deletion(
             "the confirmation {confirmation:?} does not match the key id {id:?}; nothing was changed"
         );
     }
-    delete_after(&session.metadata().await?, id, waiting_period.0)
+    schedule_deletion(&session.metadata().await?, id, waiting_period.0)
         .await
         .context("failed to schedule the deletion of the key")?;
     outln!(

@@ -33,7 +33,7 @@ pub async fn run(session: &Session, requested_count: Option<u32>) -> Result<()> 
     let max_wait = REGISTRATION_TIMEOUT.scaled();
     let deadline = Instant::now() + max_wait;
     let metadata = session
-        .metadata_within((!configured_nodes.is_empty()).then_some(max_wait))
+        .metadata_waiting_for_bootstrap((!configured_nodes.is_empty()).then_some(max_wait))
         .await?;
     let mut last_reported_hosts = Vec::new();
     loop {
@@ -130,7 +130,7 @@ mod tests {
     use tenfour_placement::{Node, NodeState};
 
     #[test]
-    fn waits_only_for_nodes_in_shared_config() {
+    fn missing_hosts_are_unregistered_nodes_of_shared_config() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("cluster.toml");
         let text = "[cluster]\nid = \"00\"\n\

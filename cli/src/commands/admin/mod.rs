@@ -200,7 +200,7 @@ pub async fn run(session: &Session, command: AdminCommand) -> Result<()> {
             resume,
         } => {
             let slots = if pause { Some(0) } else { slots };
-            rebalance::set_rate(session, slots, bandwidth.map(|size| size.0), resume).await
+            rebalance::set_and_show_rate(session, slots, bandwidth.map(|size| size.0), resume).await
         }
         AdminCommand::Kms(command) => kms::run(session, command).await,
         AdminCommand::Collect(command) => collect::run(session, command).await,

@@ -44,7 +44,7 @@ pub struct MoveGroupArguments {
 pub(super) async fn run(session: &Session, arguments: MoveGroupArguments) -> Result<()> {
     let metadata = session.metadata().await?;
     if arguments.cancel {
-        commit_cluster_command(&metadata, ClusterCommand::CancelMove).await?;
+        commit_cluster_command(&metadata, ClusterCommand::CancelGroupMove).await?;
         outln!(
             session,
             "cancelled the move of the metadata group; if the new replica is already a voter, the \
@@ -125,11 +125,11 @@ fn validate_move(
             group.0
         );
     }
-    let group_zero_status = status
+    let cluster_group_status = status
         .group(MetaGroupId(0))
         .context("no metadata replica reported the membership of group 0")?;
-    if !group_zero_status.voters.contains(&destination_replica)
-        && !group_zero_status.learners.contains(&destination_replica)
+    if !cluster_group_status.voters.contains(&destination_replica)
+        && !cluster_group_status.learners.contains(&destination_replica)
     {
         bail!(
             "there is no replica {destination_replica}; `tenfour admin replica add --learner` adds one that hosts \
@@ -230,7 +230,7 @@ fn check_moved(locations: &Locations, group: MetaGroupId, destination_replica: u
 
 /// Moves every group off `source_replica`, one at a time, each to the responding replica that hosts
 /// the fewest groups. A group is not moved if all other responding replicas already host it.
-pub(super) async fn evacuate(
+pub(super) async fn move_all_groups_off(
     session: &Session,
     metadata: &Metadata,
     source_replica: u64,

@@ -12,7 +12,7 @@ use tenfour_metadata_client::api::cluster::{BucketChange, IdentityChange, Quota}
 use tenfour_metadata_client::api::index::Usage;
 use tenfour_metadata_client::api::{Bucket, ClusterCommand, ClusterRejection, Config};
 use tenfour_metadata_client::{Metadata, QuotaCheck};
-use tenfour_ops::requester::directory;
+use tenfour_ops::requester::iam_directory;
 use tenfour_report::units::ByteSize;
 use tenfour_report::usage::{self, BucketUsageReport};
 use tenfour_types::{BucketName, Scaled};
@@ -149,7 +149,7 @@ async fn change_bucket_quota(
     }
     let quota_document = (!quota.is_unlimited()).then(|| quota.to_string());
     let change = BucketChange::Document {
-        name: Quota::BUCKET_DOCUMENT.to_owned(),
+        name: Quota::BUCKET_DOCUMENT_NAME.to_owned(),
         text: quota_document,
     };
     super::commit_cluster_command(
@@ -177,7 +177,7 @@ async fn change_user_quota(
 ) -> Result<()> {
     for _ in 0..ATTEMPTS_MAX {
         let config = metadata.refresh_config().await?;
-        let document_name = Quota::user_document(&owner_id(&config, user)?);
+        let document_name = Quota::user_document_name(&owner_id(&config, user)?);
         let current_quota = config
             .identities
             .documents
@@ -197,7 +197,7 @@ async fn change_user_quota(
         )];
         let revision = config.identities.revision;
         let change = IdentityChange {
-            revision,
+            expected_revision: revision,
             documents,
             ..IdentityChange::default()
         };
@@ -220,7 +220,7 @@ async fn change_user_quota(
 /// that it applies to all of the user's access keys.
 fn owner_id(config: &Config, user: &str) -> Result<String> {
     let access_key = &super::user_names::any_access_key(config, user)?;
-    directory(config)
+    iam_directory(config)
         .owner_id(access_key)
         .map(str::to_owned)
         .with_context(|| {
@@ -259,7 +259,10 @@ async fn fetch_usage(
 }
 
 fn format_usage_with_limit(usage: String, limit: Option<String>) -> String {
-    format!("{usage} of {}", limit.unwrap_or_else(|| "unlimited".to_owned()))
+    format!(
+        "{usage} of {}",
+        limit.unwrap_or_else(|| "unlimited".to_owned())
+    )
 }
 
 fn usage_json((kind, name): (&str, &str), usage: Usage, quota: Quota) -> Value {
@@ -283,12 +286,14 @@ async fn print_quotas(
 ) -> Result<()> {
     let config = metadata.refresh_config().await?;
     let reports = fetch_usage(metadata, &config, None).await?;
-    let owner = subject
+    let selected_owner_id = subject
         .and_then(|subject| subject.user.as_deref())
         .map(|access_key| owner_id(&config, access_key))
         .transpose()?;
     let is_selected = |bucket: Option<&BucketName>, user: Option<&str>| {
-        subject.is_none_or(|subject| subject.bucket.as_ref() == bucket && owner.as_deref() == user)
+        subject.is_none_or(|subject| {
+            subject.bucket.as_ref() == bucket && selected_owner_id.as_deref() == user
+        })
     };
     let (mut rows, mut json_rows) = (Vec::new(), Vec::new());
     for BucketUsageReport {
@@ -330,10 +335,11 @@ async fn print_quotas(
             .users
             .get(quota_owner)
             .map_or(quota_owner, |user| &user.display_name);
-        let mut result = usage_json(("user", user_name), owner_usage, quota);
-        (result["owner"], result["buckets"]) = (json!(quota_owner), json!(owned_buckets.len()));
-        result["quota_buckets"] = json!(quota.buckets);
-        json_rows.push(result);
+        let mut user_json = usage_json(("user", user_name), owner_usage, quota);
+        (user_json["owner"], user_json["buckets"]) =
+            (json!(quota_owner), json!(owned_buckets.len()));
+        user_json["quota_buckets"] = json!(quota.buckets);
+        json_rows.push(user_json);
         let bucket_count_cell = format_usage_with_limit(
             owned_buckets.len().to_string(),
             quota.buckets.map(|limit| limit.to_string()),

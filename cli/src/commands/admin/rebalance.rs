@@ -10,7 +10,7 @@ use tenfour_report::rebalancing::RemainingMoves;
 use tenfour_report::units::ByteSize;
 
 /// Applies the given rate limits, if any, and prints the limits now in effect.
-pub(super) async fn set_rate(
+pub(super) async fn set_and_show_rate(
     session: &Session,
     max_slots: Option<u32>,
     bytes_per_second: Option<u64>,

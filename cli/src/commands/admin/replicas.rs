@@ -45,7 +45,7 @@ pub enum ReplicaCommand {
 pub(super) async fn run(session: &Session, command: ReplicaCommand) -> Result<()> {
     let metadata = session.metadata().await?;
     let status = metadata.status().await?;
-    let voters = voters(&status)?;
+    let voters = cluster_group_voters(&status)?;
     match command {
         ReplicaCommand::List => super::inventory::list_replicas(session).await?,
         ReplicaCommand::Add {
@@ -103,7 +103,8 @@ pub(super) async fn run(session: &Session, command: ReplicaCommand) -> Result<()
             // Comparing voter counts would also reject the rerun of an interrupted replacement,
             // which leaves both replicas voting.
             if new_replica == old_replica
-                || tolerated_losses(new_voters.len()) < tolerated_losses(voters.len())
+                || tolerated_failures_for_voter_count(new_voters.len())
+                    < tolerated_failures_for_voter_count(voters.len())
             {
                 bail!(
                     "replica {new_replica} at {address} is already a voter; give the address of a new \
@@ -130,7 +131,7 @@ pub(super) async fn run(session: &Session, command: ReplicaCommand) -> Result<()
             let status = match metadata.locations().await? {
                 None => status,
                 Some(_) => {
-                    move_group::evacuate(session, &metadata, replica).await?;
+                    move_group::move_all_groups_off(session, &metadata, replica).await?;
                     metadata.status().await?
                 }
             };
@@ -220,7 +221,7 @@ fn unknown_replica_message(replica: u64, voters: &BTreeSet<u64>) -> String {
 
 /// Returns the voters of group 0 (the cluster configuration group), to which every membership
 /// change is applied first.
-fn voters(status: &MetadataStatus) -> Result<BTreeSet<u64>> {
+fn cluster_group_voters(status: &MetadataStatus) -> Result<BTreeSet<u64>> {
     let group = status
         .group(MetaGroupId(0))
         .context("no metadata replica reported the voters of group 0")?;
@@ -257,7 +258,7 @@ fn check_no_other_learner(
 }
 
 /// Returns how many of `voter_count` voters can fail without losing the majority.
-fn tolerated_losses(voter_count: usize) -> usize {
+fn tolerated_failures_for_voter_count(voter_count: usize) -> usize {
     voter_count.saturating_sub(1) / 2
 }
 

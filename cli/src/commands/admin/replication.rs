@@ -70,7 +70,7 @@ pub(super) async fn run(session: &Session, command: ReplicationCommand) -> Resul
             let (bucket_id, replication) = find_replication_config(&config, &bucket)?;
             let command = ClusterCommand::ChangeBucket {
                 bucket: bucket_id,
-                change: replication.with_resync().to_change(),
+                change: replication.with_resync().to_bucket_change(),
             };
             super::commit_cluster_command(&metadata, command).await?;
             let destination = replication.destination.to_string();

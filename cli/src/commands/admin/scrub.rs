@@ -116,22 +116,18 @@ async fn wait_for_scrub(
 }
 
 /// Waits until the bad shards are repaired, or repair stalls.
-async fn wait_for_repair(
-    metadata: &Metadata,
-    mut progress: ScrubProgress,
-) -> Result<ScrubProgress> {
-    let mut last_progress_at = Instant::now();
-    while progress.pending_rebuilds > 0
-        && last_progress_at.elapsed() < REPAIR_STALL_TIMEOUT.scaled()
+async fn wait_for_repair(metadata: &Metadata, mut totals: ScrubProgress) -> Result<ScrubProgress> {
+    let mut last_decrease_at = Instant::now();
+    while totals.pending_rebuilds > 0 && last_decrease_at.elapsed() < REPAIR_STALL_TIMEOUT.scaled()
     {
         sleep(POLL_INTERVAL).await;
-        let current_progress = sum(&cluster_status(metadata).await?);
-        if current_progress.pending_rebuilds < progress.pending_rebuilds {
-            last_progress_at = Instant::now();
+        let current_totals = sum(&cluster_status(metadata).await?);
+        if current_totals.pending_rebuilds < totals.pending_rebuilds {
+            last_decrease_at = Instant::now();
         }
-        progress = current_progress;
+        totals = current_totals;
     }
-    Ok(progress)
+    Ok(totals)
 }
 
 fn down_node_ids(status: &ClusterStatus) -> Vec<String> {
@@ -144,12 +140,12 @@ fn down_node_ids(status: &ClusterStatus) -> Vec<String> {
 }
 
 fn describe_damage(totals_before: &ScrubProgress, totals_after: &ScrubProgress) -> String {
-    let increase_of =
+    let counter_increase =
         |field: fn(&ScrubProgress) -> u64| field(totals_after).saturating_sub(field(totals_before));
     let (damaged_count, unreadable_count, missing_count) = (
-        increase_of(|totals| totals.damaged),
-        increase_of(|totals| totals.unreadable),
-        increase_of(|totals| totals.missing),
+        counter_increase(|totals| totals.damaged),
+        counter_increase(|totals| totals.unreadable),
+        counter_increase(|totals| totals.missing),
     );
     format!(
         "{damaged_count} damaged, {unreadable_count} unreadable, {missing_count} missing; {} still to be repaired",

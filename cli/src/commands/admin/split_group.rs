@@ -50,12 +50,12 @@ pub(super) async fn run(session: &Session, arguments: SplitGroupArguments) -> Re
         )
         .await?;
     }
-    let (splits, object_counts) = (
+    let (split_state, object_counts) = (
         splitting::fetch(&metadata).await?,
         object_counts(&metadata).await?,
     );
     let Some(group) = arguments.group.map(MetaGroupId) else {
-        print_groups(session, &metadata, &splits, &object_counts);
+        print_groups(session, &metadata, &split_state, &object_counts);
         return Ok(());
     };
     if !metadata.index_groups().contains(&group) {
@@ -103,15 +103,20 @@ pub(super) async fn run(session: &Session, arguments: SplitGroupArguments) -> Re
 fn print_groups(
     session: &Session,
     metadata: &Metadata,
-    splits: &Splits,
+    split_state: &Splits,
     object_counts: &BTreeMap<MetaGroupId, u64>,
 ) {
     let config = metadata.config();
-    let count_key_slots =
-        |group: &MetaGroupId| config.slots.iter().filter(|slot| *slot == group).count();
+    let count_key_slots = |group: &MetaGroupId| {
+        config
+            .key_slot_owners
+            .iter()
+            .filter(|slot_owner| *slot_owner == group)
+            .count()
+    };
     let group_json = |group: &MetaGroupId| json!({ "group": group.0, "objects": object_counts.get(group), "key_slots": count_key_slots(group) });
     let groups: Vec<_> = metadata.index_groups().iter().map(group_json).collect();
-    session.set_result(json!({ "groups": groups, "split_above": splits.objects_max, "split": splitting::as_json(splits) }));
+    session.set_result(json!({ "groups": groups, "split_above": split_state.objects_max, "split": splitting::as_json(split_state) }));
     let format_row = |group: &MetaGroupId| {
         let slot_count = count_key_slots(group);
         let object_count = object_counts
@@ -121,7 +126,7 @@ fn print_groups(
     };
     let rows: Vec<_> = metadata.index_groups().iter().map(format_row).collect();
     session.table(&["group", "objects", "key slots"], &rows);
-    match splits.objects_max {
+    match split_state.objects_max {
         Some(limit) => outln!(
             session,
             "groups with more than {limit} objects are split automatically"
@@ -131,7 +136,7 @@ fn print_groups(
             "groups are not split automatically; enable this with --above OBJECTS"
         ),
     }
-    to_text(splits)
+    to_text(split_state)
         .iter()
         .for_each(|split| outln!(session, "{split}"));
 }

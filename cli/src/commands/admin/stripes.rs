@@ -23,13 +23,17 @@ pub struct StripesArguments {
 pub async fn run(session: &Session, arguments: StripesArguments) -> Result<()> {
     let metadata = session.metadata().await?;
     if let Some(node_losses) = arguments.node_losses {
-        commit_cluster_command(&metadata, ClusterCommand::SetNodeLosses { node_losses }).await?;
+        commit_cluster_command(
+            &metadata,
+            ClusterCommand::SetToleratedNodeLosses { node_losses },
+        )
+        .await?;
     }
     let map = metadata.refresh_map().await?;
-    let shapes = Shapes::fetch(&metadata, &map).await;
-    session.print(shapes.to_text(&map));
-    session.set_result(shapes.as_json(&map));
-    match usize::from(map.node_losses) {
+    let stripe_widths = Shapes::fetch(&metadata, &map).await;
+    session.print(stripe_widths.to_text(&map));
+    session.set_result(stripe_widths.as_json(&map));
+    match usize::from(map.target_node_tolerance) {
         0 => outln!(
             session,
             "shortened stripes (fewer than 10 data shards) are not used until the cluster is at \

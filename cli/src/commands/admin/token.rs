@@ -54,7 +54,7 @@ pub(super) async fn run(session: &Session, command: TokenCommand) -> Result<()> 
                 now_ms(),
             );
             let expires_at_ms = current_time_ms.saturating_add(lifetime.0.as_millis() as u64);
-            let token_record = Token {
+            let stored_token_details = Token {
                 created_ms: current_time_ms,
                 until_ms: expires_at_ms,
                 roles,
@@ -65,23 +65,26 @@ pub(super) async fn run(session: &Session, command: TokenCommand) -> Result<()> 
                     .filter(|(_, stored_token)| stored_token.until_ms <= current_time_ms);
                 let removals = expired_tokens.map(|(id, _)| tokens::document_update(id, None));
                 removals
-                    .chain([tokens::document_update(token.id(), Some(&token_record))])
+                    .chain([tokens::document_update(
+                        token.id(),
+                        Some(&stored_token_details),
+                    )])
                     .collect::<Result<DocumentUpdates>>()
             })
             .await?;
             session.print(token.reveal());
-            let address = cluster_config
+            let metadata_address = cluster_config
                 .metadata
                 .first()
                 .map(ToString::to_string)
                 .unwrap_or_default();
             session.set_result(json!({
-                "token": token.reveal(), "id": format!("{:016x}", token.id()), "expires": iso_date(expires_at_ms), "address": address,
+                "token": token.reveal(), "id": format!("{:016x}", token.id()), "expires": iso_date(expires_at_ms), "address": metadata_address,
             }));
             noteln!(
                 session,
                 "the token is valid for {lifetime}; on the new machine, run: tenfour join \
-                 {address} --token …"
+                 {metadata_address} --token …"
             );
         }
         TokenCommand::List => {

@@ -3,29 +3,29 @@
 use anyhow::{Result, bail};
 use std::collections::BTreeSet;
 use tenfour_metadata_client::api::Config;
-use tenfour_ops::requester::directory;
+use tenfour_ops::requester::iam_directory;
 
 /// If `name_or_key` is an access key, returns that key. Otherwise returns all keys of the user with
 /// that name. Deleted keys are included only if the user has no others.
-fn access_keys(config: &Config, name_or_key: &str) -> Result<Vec<String>> {
+fn resolve_access_keys(config: &Config, name_or_key: &str) -> Result<Vec<String>> {
     if config.users.contains_key(name_or_key) {
         return Ok(vec![name_or_key.to_owned()]);
     }
-    let directory = directory(config);
-    let user_name = |key: &str| {
+    let directory = iam_directory(config);
+    let user_name_of_key = |key: &str| {
         directory
             .user_for_key(key)
             .map(|user| user.entity.name.as_str())
     };
     let matching_credentials = config.users.values().filter(|key| {
-        key.display_name == name_or_key || user_name(&key.access_key) == Some(name_or_key)
+        key.display_name == name_or_key || user_name_of_key(&key.access_key) == Some(name_or_key)
     });
     let keys: Vec<String> = matching_credentials
         .map(|key| key.access_key.clone())
         .collect();
     match keys
         .iter()
-        .map(|key| user_name(key))
+        .map(|key| user_name_of_key(key))
         .collect::<BTreeSet<_>>()
         .len()
     {
@@ -59,12 +59,12 @@ fn access_keys(config: &Config, name_or_key: &str) -> Result<Vec<String>> {
 
 /// Returns one of a user's access keys, for a command that affects the whole user.
 pub(super) fn any_access_key(config: &Config, name_or_key: &str) -> Result<String> {
-    Ok(access_keys(config, name_or_key)?.swap_remove(0))
+    Ok(resolve_access_keys(config, name_or_key)?.swap_remove(0))
 }
 
 /// Returns a user's only access key, for a command that affects a single key.
 pub(super) fn single_access_key(config: &Config, name_or_key: &str) -> Result<String> {
-    match &access_keys(config, name_or_key)?[..] {
+    match &resolve_access_keys(config, name_or_key)?[..] {
         [key] => Ok(key.clone()),
         keys => bail!(
             "{name_or_key} has several access keys: specify one of {}",

@@ -19,7 +19,7 @@ use tenfour_metadata_client::api::cluster::IdentityChange;
 use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection, Config, User};
 use tenfour_ops::dates::iso_date;
 use tenfour_ops::key_usage;
-use tenfour_ops::requester::directory;
+use tenfour_ops::requester::iam_directory;
 use tenfour_types::level::CLUSTER_COMMAND_COUNTS;
 use tenfour_types::{MetaGroupId, ObjectKey};
 
@@ -146,17 +146,17 @@ async fn add(
         // If a user with this name already exists, store its IAM document first, so that policies
         // that mention the name keep referring to that user and not to the new one. Otherwise store
         // a document with the new user's creation time.
-        let directory = directory(config);
-        let persist_changes = directory.persist_user(&user.display_name).or_else(|_| {
-            let key = Credential {
+        let directory = iam_directory(config);
+        let document_changes = directory.persist_user(&user.display_name).or_else(|_| {
+            let credential = Credential {
                 access_key: &user.access_key,
                 display_name: &user.display_name,
                 is_enabled: true,
                 is_root: false,
             };
-            directory.record_creation(key, tenfour_kms::now_s())
+            directory.persist_user_of_new_key(credential, tenfour_kms::now_s())
         });
-        let documents = persist_changes
+        let documents = document_changes
             .map(|changes| changes.documents)
             .unwrap_or_default();
         Ok(IdentityChange {
@@ -185,7 +185,7 @@ fn check_can_add(config: &Config, user: &User, has_explicit_key: bool) -> Result
             existing_user.access_key
         );
     }
-    if directory(config)
+    if iam_directory(config)
         .user(name)
         .is_ok_and(|user| user.owner.is_none())
     {
@@ -214,7 +214,7 @@ async fn commit_identity_change(
     for _ in 0..ATTEMPTS_MAX {
         let config = metadata.refresh_config().await?;
         let identity_change = IdentityChange {
-            revision: config.identities.revision,
+            expected_revision: config.identities.revision,
             ..build_change(&config)?
         };
         let batch_command = ClusterCommand::ChangeIdentities {
@@ -253,17 +253,17 @@ async fn list(session: &Session) -> Result<()> {
     let config = metadata.refresh_config().await?;
     let last_used_time_by_key = fetch_last_used_times(&metadata, &config).await;
     let format_bucket_count = |key: &str| config.buckets_owned_by(key).len().to_string();
-    let directory = directory(&config);
+    let directory = iam_directory(&config);
     let format_row = |user: &User| {
-        let key_owner = directory.user_for_key(&user.access_key);
-        let state = match key_owner {
-            Some(key_owner) if key_owner.is_retired_key(&user.access_key) => "deleted",
+        let key_holder = directory.user_for_key(&user.access_key);
+        let state = match key_holder {
+            Some(key_holder) if key_holder.is_retired_key(&user.access_key) => "deleted",
             _ if user.enabled => "enabled",
             _ => "disabled",
         };
-        let kind = match key_owner {
+        let kind = match key_holder {
             _ if user.root => "root",
-            Some(key_owner) if key_owner.owner.is_none() => "IAM",
+            Some(key_holder) if key_holder.owner.is_none() => "IAM",
             _ => "owner",
         };
         let last_used = last_used_time_by_key
@@ -367,9 +367,12 @@ async fn fetch_last_used_times_in_group(
 async fn remove(name_or_key: &str, session: &Session) -> Result<()> {
     let metadata = session.metadata().await?;
     commit_identity_change(&metadata, |config| {
-        let directory = directory(config);
+        let directory = iam_directory(config);
         let build_deletion_change = |user_name: &str| {
-            let Changes { documents, keys } = directory.force_delete_user(user_name)?;
+            let Changes {
+                documents,
+                access_keys: keys,
+            } = directory.force_delete_user(user_name)?;
             let removed_users = keys.into_iter().map(|(access_key, _)| access_key).collect();
             Ok(IdentityChange {
                 documents,
@@ -388,17 +391,17 @@ async fn remove(name_or_key: &str, session: &Session) -> Result<()> {
         if find_user(config, access_key)?.root {
             bail!("the root user cannot be removed");
         }
-        let key_owner_name = directory
+        let key_holder_name = directory
             .user_for_key(access_key)
             .map(|user| user.entity.name.as_str());
         // Looking up a user by name ignores case, so it may find another user than the one who
         // holds the key. In that case, remove only the access key.
-        let name_resolves_to_key_owner = |name: &&str| {
+        let name_resolves_to_key_holder = |name: &&str| {
             directory
                 .user(name)
                 .is_ok_and(|user| user.all_access_keys().any(|key| key == access_key))
         };
-        let Some(user_name) = key_owner_name.filter(name_resolves_to_key_owner) else {
+        let Some(user_name) = key_holder_name.filter(name_resolves_to_key_holder) else {
             let removed_users = vec![access_key.to_owned()];
             return Ok(IdentityChange {
                 removed_users,
@@ -449,7 +452,10 @@ async fn rotate_secret(access_key: &str, secret: SecretArguments, session: &Sess
 
 /// Updates the root credentials file of a `tenfour up` cluster, if it holds this user's keys.
 fn save_root_credentials(session: &Session, user: &User) -> Result<()> {
-    let Some(file) = session.local_dir().map(|dir| dir.join("credentials")) else {
+    let Some(file) = session
+        .local_cluster_dir()
+        .map(|dir| dir.join("credentials"))
+    else {
         return Ok(());
     };
     if config::read::<Credentials>(&file)?.access_key != user.access_key {
@@ -487,11 +493,13 @@ async fn set_enabled(session: &Session, access_key: &str, enabled: bool) -> Resu
         if enabled {
             reject_deleted_key(config, access_key)?;
         }
-        let directory = directory(config);
-        let key_owner = directory.user_for_key(access_key).filter(|_| !enabled);
+        let directory = iam_directory(config);
+        let user_to_disable = directory.user_for_key(access_key).filter(|_| !enabled);
         let is_affected = |user: &&User| {
             user.access_key == access_key
-                || key_owner.is_some_and(|key_owner| key_owner.keys.contains_key(&user.access_key))
+                || user_to_disable.is_some_and(|user_to_disable| {
+                    user_to_disable.keys.contains_key(&user.access_key)
+                })
         };
         let users = config.users.values().filter(is_affected).cloned();
         let put_users = users.map(|user| User { enabled, ..user }).collect();
@@ -504,7 +512,7 @@ async fn set_enabled(session: &Session, access_key: &str, enabled: bool) -> Resu
 }
 
 fn reject_deleted_key(config: &Config, access_key: &str) -> Result<()> {
-    if let Some(user) = directory(config)
+    if let Some(user) = iam_directory(config)
         .user_for_key(access_key)
         .filter(|user| user.is_retired_key(access_key))
     {

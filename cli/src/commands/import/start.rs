@@ -53,9 +53,9 @@ pub struct StartArguments {
 }
 
 pub(super) async fn run(session: &Session, arguments: StartArguments) -> Result<()> {
-    let keys = arguments.master_keys.load(session)?;
+    let master_keys = arguments.master_keys.load(session)?;
     session
-        .with_gateway(Fabric::Auto, keys, async |gateway| {
+        .with_gateway(Fabric::Auto, master_keys, async |gateway| {
             start(session, gateway, &arguments).await
         })
         .await
@@ -66,13 +66,13 @@ async fn start(session: &Session, gateway: &Gateway, arguments: &StartArguments)
         &arguments.bucket,
         gateway.metadata().refresh_config().await?,
     );
-    let (remote, source_name) = resolve_source(&config, &arguments.from, name)?;
+    let (remote, source_bucket_name) = resolve_source(&config, &arguments.from, name)?;
     let client = remote.connect(&Backend::keys(gateway), &config).await?;
     let source = S3Bucket {
         client: &client,
-        name: &source_name,
+        name: &source_bucket_name,
     };
-    let source_text = format!("{}/{source_name}", remote.name);
+    let source_label = format!("{}/{source_bucket_name}", remote.name);
     let existing_bucket = config.buckets.get(name);
     if existing_bucket.is_some() && arguments.owner.is_some() {
         bail!("the bucket {name} already exists, so --owner cannot apply");
@@ -83,30 +83,30 @@ async fn start(session: &Session, gateway: &Gateway, arguments: &StartArguments)
             .downcast_ref::<RemoteError>()
             .is_some_and(RemoteError::is_transient)
     };
-    let is_versioned = match (probe(source, existing_bucket).await, &running_import) {
+    let is_versioned = match (probe_source(source, existing_bucket).await, &running_import) {
         // The limits of a running import can be changed while its source is down.
         (Err(error), Some(import)) if is_outage(&error) => import.settings.is_versioned,
-        (result, _) => result.with_context(|| format!("cannot import from {source_text}"))?,
+        (result, _) => result.with_context(|| format!("cannot import from {source_label}"))?,
     };
     let cancelled_settings =
-        existing_bucket.and_then(|bucket| ImportSettings::cancelled(&config, bucket.id));
+        existing_bucket.and_then(|bucket| ImportSettings::for_cancelled_import(&config, bucket.id));
     // A cancelled import leaves its progress record behind, and only a higher pass number can
     // replace that record.
-    let first_pass = cancelled_settings
+    let min_pass_number = cancelled_settings
         .as_ref()
         .map_or(0, |settings| settings.pass + 1);
     let mut settings = ImportSettings {
-        pass: now_ms().max(first_pass),
+        pass: now_ms().max(min_pass_number),
         remote: remote.name,
-        bucket: source_name.clone(),
+        bucket: source_bucket_name.clone(),
         is_versioned,
         has_opaque_etags: false,
         bytes_per_second: None,
         concurrency: DEFAULT_CONCURRENCY,
     };
-    let mut outcomes = Vec::new();
+    let mut setting_outcomes = Vec::new();
     if let Some(import) = &running_import {
-        if import.settings.source() != source_text {
+        if import.settings.source() != source_label {
             bail!(
                 "the bucket {name} is being imported from {}; finish or cancel that import first",
                 import.settings.source()
@@ -128,7 +128,7 @@ async fn start(session: &Session, gateway: &Gateway, arguments: &StartArguments)
         if existing_bucket.is_none() {
             create_bucket(gateway, name, arguments.owner.as_deref()).await?;
         }
-        outcomes = import_settings(gateway, source, name, &existing_settings)
+        setting_outcomes = import_settings(gateway, source, name, &existing_settings)
             .await
             .context("failed to copy the bucket's settings; the import has not started")?;
     }
@@ -141,20 +141,23 @@ async fn start(session: &Session, gateway: &Gateway, arguments: &StartArguments)
     let import = config
         .buckets
         .get(name)
-        .and_then(|bucket| gateway.import_with(bucket.id, settings));
+        .and_then(|bucket| gateway.import_with_settings(bucket.id, settings));
     import
         .with_context(|| format!("the bucket {name} was deleted"))?
         .start()
         .await?;
 
-    for SettingOutcome { name, problem } in &outcomes {
+    for SettingOutcome { name, problem } in &setting_outcomes {
         match problem {
             None => outln!(session, "setting {name}: copied"),
             Some(problem) => outln!(session, "setting {name}: NOT copied: {problem}"),
         }
     }
     if running_import.is_some() {
-        outln!(session, "the import of {source_text} into {name} continues");
+        outln!(
+            session,
+            "the import of {source_label} into {name} continues"
+        );
     } else {
         if cancelled_settings.is_some() {
             outln!(
@@ -173,11 +176,11 @@ async fn start(session: &Session, gateway: &Gateway, arguments: &StartArguments)
         );
         outln!(
             session,
-            "importing {source_text} into {name}; clients can use the bucket now. See `tenfour import status`"
+            "importing {source_label} into {name}; clients can use the bucket now. See `tenfour import status`"
         );
     }
     session.set_result(
-        json!({ "bucket": name.as_str(), "source": source_text, "settings": outcomes }),
+        json!({ "bucket": name.as_str(), "source": source_label, "settings": setting_outcomes }),
     );
     Ok(())
 }
@@ -221,13 +224,16 @@ fn resolve_source(
     Ok((remote, bucket.to_owned()))
 }
 
-/// Checks that the source bucket can be listed, and is not the destination bucket `target` itself.
+/// Checks that the source bucket can be listed, and is not the destination bucket `destination` itself.
 /// Returns whether the source is versioned.
-async fn probe(source: S3Bucket<'_>, target: Option<&Bucket>) -> Result<bool> {
-    if let Some(target) = target {
+async fn probe_source(source: S3Bucket<'_>, destination: Option<&Bucket>) -> Result<bool> {
+    if let Some(destination) = destination {
         let request = source.client.request(Method::GET, source.name, "");
-        let response = request.query("versioning", "").send_unchecked().await?;
-        if response.header(FINGERPRINT_HEADER) == Some(&bucket_fingerprint(target)) {
+        let response = request
+            .query("versioning", "")
+            .send_ignoring_status()
+            .await?;
+        if response.header(FINGERPRINT_HEADER) == Some(&bucket_fingerprint(destination)) {
             bail!("a bucket cannot be imported from itself");
         }
     }
@@ -274,12 +280,12 @@ async fn import_settings(
         &root.access_key,
     )?;
     let client = RemoteClient::new(endpoint, &root.secret_key)?;
-    let target = S3Bucket {
+    let destination = S3Bucket {
         client: &client,
         name: name.as_str(),
     };
     tokio::select! {
-        outcomes = copy_settings(source, target, existing_settings) => Ok(outcomes?),
+        outcomes = copy_settings(source, destination, existing_settings) => Ok(outcomes?),
         () = server.run(std::future::pending()) => bail!("the temporary S3 server stopped"),
     }
 }

@@ -57,7 +57,7 @@ pub struct HostAssignment {
 
 /// A permanently lost host, and its metadata replica.
 struct ReplacedHost {
-    host: Option<u32>,
+    host_id: Option<u32>,
     replica: Option<u64>,
     /// Whether the replica's id differs from the id in `cluster.toml`, because the replica
     /// previously lost its data and rejoined under a new id.
@@ -65,7 +65,7 @@ struct ReplacedHost {
 }
 
 impl UsedIds {
-    fn is_active(&self, host: &Host) -> bool {
+    fn has_active_node_or_replica(&self, host: &Host) -> bool {
         let mut roles = host.roles();
         let has_replica = host
             .replica_id()
@@ -90,7 +90,7 @@ impl UsedIds {
 /// Assigns the host entry. `base_config` is the text of `cluster.toml` on a replica's host.
 /// `config`, from the metadata service, lists the hosts that have joined since that file was
 /// written.
-pub fn assign(
+pub fn assign_host(
     base_config: &str,
     config: &Config,
     used_ids: &UsedIds,
@@ -106,9 +106,9 @@ pub fn assign(
         );
     joined_host_sections.retain(|id, _| !ids_in_base_config.contains(id));
     // If an earlier join under this name was interrupted, reuse its host id.
-    let resumed_entry = joined_host_sections
-        .iter()
-        .find(|(id, section)| !used_ids.contains(**id) && has_name(section, &options.name));
+    let resumed_entry = joined_host_sections.iter().find(|(id, section)| {
+        !used_ids.contains(**id) && section_has_host_name(section, &options.name)
+    });
     let resumed_id = resumed_entry.map(|(id, _)| *id);
     resumed_id
         .iter()
@@ -129,9 +129,9 @@ pub fn assign(
     if let Some(host) = listed_host.filter(|host| {
         replaced_host
             .as_ref()
-            .is_none_or(|replaced_host| replaced_host.host != Some(host.id))
+            .is_none_or(|replaced_host| replaced_host.host_id != Some(host.id))
     }) {
-        if used_ids.is_active(host) {
+        if used_ids.has_active_node_or_replica(host) {
             bail!(
                 "{} is already in the cluster as host {1}. If that machine is permanently lost \
                  and this one replaces it, pass --replace {1}; otherwise give this machine a \
@@ -191,7 +191,7 @@ fn reject_duplicate_name(
     options: &JoinOptions,
 ) -> Result<()> {
     let is_pending_with_same_name = |(id, section): &(&u32, &String)| {
-        !used_ids.contains(**id) && has_name(section, &options.name)
+        !used_ids.contains(**id) && section_has_host_name(section, &options.name)
     };
     let Some((id, section)) = joined_host_sections.iter().find(is_pending_with_same_name) else {
         return Ok(());
@@ -222,7 +222,7 @@ fn host_option(section: &str, option: &str) -> Option<String> {
         .map(str::to_owned)
 }
 
-fn has_name(section: &str, name: &str) -> bool {
+fn section_has_host_name(section: &str, name: &str) -> bool {
     host_option(section, "name").is_some_and(|section_name| section_name.eq_ignore_ascii_case(name))
 }
 
@@ -250,21 +250,22 @@ fn find_replaced_host(
             );
         }
         return Ok(ReplacedHost {
-            host: None,
+            host_id: None,
             replica: replica_id,
             is_renumbered: true,
         });
     };
-    let address = shared_config.replica_address(host);
-    let replica_at_address = used_ids
-        .replicas
-        .iter()
-        .find(|(_, replica_address)| replica_address.to_string().eq_ignore_ascii_case(&address));
+    let host_replica_address = shared_config.replica_address(host);
+    let replica_at_address = used_ids.replicas.iter().find(|(_, replica_address)| {
+        replica_address
+            .to_string()
+            .eq_ignore_ascii_case(&host_replica_address)
+    });
     let configured_replica_id = host.replica_id();
     let replica_id = configured_replica_id
         .map(|configured_replica| replica_at_address.map_or(configured_replica, |(id, _)| *id));
     Ok(ReplacedHost {
-        host: Some(host.id),
+        host_id: Some(host.id),
         replica: replica_id,
         is_renumbered: replica_id != configured_replica_id,
     })
@@ -285,7 +286,7 @@ fn build_host_section(
     if let Some(rack) = &options.rack {
         text += &format!("rack = {}\n", toml_string(rack));
     }
-    if let Some(replaced_host_id) = replaced_host.and_then(|replaced| replaced.host) {
+    if let Some(replaced_host_id) = replaced_host.and_then(|replaced| replaced.host_id) {
         text += &format!("replaces = {replaced_host_id}\n");
     }
     let is_requested = |role: &str| {
@@ -298,10 +299,10 @@ fn build_host_section(
         let replaced_replica_id = replaced_host
             .filter(|replaced| replaced.is_renumbered)
             .and_then(|replaced| replaced.replica);
-        let value = replaced_replica_id.map_or("true".to_owned(), |replica| {
+        let meta_value = replaced_replica_id.map_or("true".to_owned(), |replica| {
             format!("{{ replaces = {replica} }}")
         });
-        text += &format!("meta = {value}\n");
+        text += &format!("meta = {meta_value}\n");
     }
     if is_requested("node") || options.roles.is_empty() {
         let disk_list = options
@@ -367,7 +368,7 @@ mod tests {
         }
     }
 
-    fn config_with(assignments: &[&HostAssignment]) -> Config {
+    fn config_with_joined_hosts(assignments: &[&HostAssignment]) -> Config {
         let mut identities = Identities::default();
         for assignment in assignments {
             let (name, text) =
@@ -382,7 +383,7 @@ mod tests {
 
     #[test]
     fn each_host_gets_unused_id_and_sees_earlier_joins() {
-        let first_host = assign(
+        let first_host = assign_host(
             BASE_CONFIG,
             &Config::default(),
             &initial_used_ids(),
@@ -390,8 +391,8 @@ mod tests {
         )
         .unwrap();
         assert_eq!(first_host.id, 5, "id 4 is taken by a leftover disk");
-        let config = config_with(&[&first_host]);
-        let resumed_host = assign(
+        let config = config_with_joined_hosts(&[&first_host]);
+        let resumed_host = assign_host(
             BASE_CONFIG,
             &config,
             &initial_used_ids(),
@@ -399,7 +400,7 @@ mod tests {
         )
         .unwrap();
         assert_eq!((resumed_host.id, &resumed_host.text), (5, &first_host.text));
-        let second_host = assign(
+        let second_host = assign_host(
             BASE_CONFIG,
             &config,
             &initial_used_ids(),
@@ -427,9 +428,9 @@ mod tests {
             address: "10.0.0.8".to_owned(),
             ..options("new-b", &["node"], None)
         };
-        let duplicate_name_error = assign(
+        let duplicate_name_error = assign_host(
             BASE_CONFIG,
-            &config_with(&[&first_host, &second_host]),
+            &config_with_joined_hosts(&[&first_host, &second_host]),
             &initial_used_ids(),
             &options_with_other_address,
         )
@@ -440,7 +441,7 @@ mod tests {
                 .contains("pass --address 10.0.0.9"),
             "{duplicate_name_error}"
         );
-        let third_host = assign(
+        let third_host = assign_host(
             &second_host.text,
             &config,
             &initial_used_ids(),
@@ -453,7 +454,7 @@ mod tests {
     #[test]
     fn replacement_may_reuse_host_name() {
         let (config, roles) = (Config::default(), ["meta"]);
-        let error = assign(
+        let error = assign_host(
             BASE_CONFIG,
             &config,
             &initial_used_ids(),
@@ -462,7 +463,7 @@ mod tests {
         .unwrap_err();
         assert!(error.to_string().contains("pass --replace 2"), "{error}");
         for (name, replaced_name) in [("storage-2", "2"), ("other", "storage-2")] {
-            let assignment = assign(
+            let assignment = assign_host(
                 BASE_CONFIG,
                 &config,
                 &initial_used_ids(),
@@ -484,7 +485,7 @@ mod tests {
         let mut used_ids = initial_used_ids();
         let address = used_ids.replicas.remove(&2).unwrap();
         used_ids.replicas.insert(4, address);
-        let assignment = assign(
+        let assignment = assign_host(
             BASE_CONFIG,
             &config,
             &used_ids,
@@ -497,7 +498,7 @@ mod tests {
                 .unwrap()
                 .contains("meta = { replaces = 4 }")
         );
-        let unknown_host_error = assign(
+        let unknown_host_error = assign_host(
             BASE_CONFIG,
             &config,
             &used_ids,
@@ -513,11 +514,11 @@ mod tests {
     }
 
     #[test]
-    fn listed_host_keeps_its_configuration() {
+    fn host_listed_in_cluster_toml_keeps_its_id_and_roles() {
         let (config, mut used_ids) = (Config::default(), initial_used_ids());
         used_ids.nodes.remove(&3);
         used_ids.replicas.remove(&3);
-        let assignment = assign(
+        let assignment = assign_host(
             BASE_CONFIG,
             &config,
             &used_ids,
@@ -526,7 +527,7 @@ mod tests {
         .unwrap();
         assert_eq!((assignment.id, assignment.section), (3, None));
         assert!(
-            assign(
+            assign_host(
                 BASE_CONFIG,
                 &config,
                 &used_ids,
@@ -535,7 +536,7 @@ mod tests {
             .is_err()
         );
         used_ids.removed_nodes.insert(3);
-        let removed_host_error = assign(
+        let removed_host_error = assign_host(
             BASE_CONFIG,
             &config,
             &used_ids,
@@ -550,7 +551,7 @@ mod tests {
 
     #[test]
     fn removed_host_rejoins_with_new_id() {
-        let first_host = assign(
+        let first_host = assign_host(
             BASE_CONFIG,
             &Config::default(),
             &initial_used_ids(),
@@ -561,17 +562,17 @@ mod tests {
             removed_nodes: [5].into(),
             ..initial_used_ids()
         };
-        let rejoined_host = assign(
+        let rejoined_host = assign_host(
             BASE_CONFIG,
-            &config_with(&[&first_host]),
+            &config_with_joined_hosts(&[&first_host]),
             &used_ids,
             &options("new-a", &[], None),
         )
         .unwrap();
         assert_eq!(rejoined_host.id, 6);
-        let next_host = assign(
+        let next_host = assign_host(
             BASE_CONFIG,
-            &config_with(&[&first_host, &rejoined_host]),
+            &config_with_joined_hosts(&[&first_host, &rejoined_host]),
             &used_ids,
             &options("new-b", &[], None),
         )

@@ -6,7 +6,9 @@ use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use tenfour_daemon::config::{NodeFile, SharedConfig, read_cluster_section, save_known_replicas};
-use tenfour_daemon::files::{PathContext, copy_owner_if_root, parent_dir, replace_private_text};
+use tenfour_daemon::files::{
+    PathContext, copy_owner_if_root, parent_dir, write_private_text_concurrently,
+};
 use tenfour_daemon::joining::JoinBundle;
 use tenfour_daemon::mounts::{is_mount_point, require_mounted};
 use tenfour_daemon::process::check_capacity;
@@ -126,13 +128,13 @@ pub fn write_files(
     }
     save_known_replicas(&config_path, &cluster_section.id, replicas)?;
     // Write `cluster.toml` last, since processes can start as soon as it exists.
-    replace_private_text(&config_path, config_text)?;
+    write_private_text_concurrently(&config_path, config_text)?;
     Ok(config_path)
 }
 
 fn write_key(file: &Path, key: &str) -> Result<()> {
     create_config_dir(parent_dir(file))?;
-    replace_private_text(file, key)
+    write_private_text_concurrently(file, key)
 }
 
 /// Creates the configuration directory if it does not exist. A distribution package may have

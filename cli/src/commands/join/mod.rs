@@ -8,7 +8,7 @@ mod assignment;
 mod install;
 
 use anyhow::{Context, Result, bail};
-use assignment::{HostAssignment, JoinOptions, UsedIds, assign};
+use assignment::{HostAssignment, JoinOptions, UsedIds, assign_host};
 use serde_json::json;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -122,15 +122,15 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
     if arguments.start {
         systemd_check?;
     }
-    let mut options = arguments.options()?;
+    let mut options = arguments.to_join_options()?;
     let request = BundleRequest {
         name: options.name.clone(),
         roles: options.roles.clone(),
     };
-    let (mut bundle, own_address) =
+    let (mut bundle, connection_local_address) =
         fetch_bundle(&arguments.address, &arguments.token, &request).await?;
     if options.address.is_empty() {
-        options.address = own_address;
+        options.address = connection_local_address;
     }
     let base_config = install::relocate_config(&bundle, &config_dir);
     let shared_config = SharedConfig::from_table(base_config.parse()?)
@@ -184,7 +184,7 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
         &replica_addresses,
     )?;
 
-    let mut output = Output {
+    let mut output = JoinOutput {
         prints_json: arguments.json,
         lines: Vec::new(),
     };
@@ -222,12 +222,12 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
 }
 
 /// Prints text, or collects its lines for `--json`.
-struct Output {
+struct JoinOutput {
     prints_json: bool,
     lines: Vec<String>,
 }
 
-impl Output {
+impl JoinOutput {
     fn print(&mut self, text: &str) {
         if self.prints_json {
             self.lines.extend(text.lines().map(str::to_owned));
@@ -239,7 +239,7 @@ impl Output {
 
 /// If `--start` was given, starts the processes. Otherwise prints the commands that start them.
 fn start_or_print_commands(
-    output: &mut Output,
+    output: &mut JoinOutput,
     arguments: &JoinArguments,
     config_path: &Path,
     roles: &[&str],
@@ -282,7 +282,7 @@ fn start_or_print_commands(
 
 /// Prints what the operator must do once the processes are running.
 fn print_next_steps(
-    output: &mut Output,
+    output: &mut JoinOutput,
     shared_config: &SharedConfig,
     host: &Host,
     config_path: &Path,
@@ -313,7 +313,7 @@ fn print_next_steps(
 }
 
 impl JoinArguments {
-    fn options(&self) -> Result<JoinOptions> {
+    fn to_join_options(&self) -> Result<JoinOptions> {
         let mut roles = self.roles.clone();
         if roles.is_empty() && self.replace.is_some() {
             roles.push("meta".to_owned());
@@ -392,10 +392,10 @@ async fn register_host(
         replicas: metadata.replicas().borrow().addresses.clone(),
         removed_nodes: removed_node_ids,
     };
-    let mut attempts = 0;
+    let mut conflict_count = 0;
     loop {
         let config = metadata.refresh_config().await?;
-        let assignment = assign(base_config, &config, &used_ids, options)?;
+        let assignment = assign_host(base_config, &config, &used_ids, options)?;
         let Some(section) = &assignment.section else {
             prepare_host(&assignment, config_dir)?;
             return Ok(assignment);
@@ -410,8 +410,8 @@ async fn register_host(
         {
             return Ok(assignment);
         }
-        attempts += 1;
-        if attempts == UPDATE_ATTEMPTS_MAX {
+        conflict_count += 1;
+        if conflict_count == UPDATE_ATTEMPTS_MAX {
             bail!("too many concurrent changes to users, keys or hosts: try again");
         }
     }

@@ -12,10 +12,10 @@ use std::any::TypeId;
 use std::path::PathBuf;
 
 /// Arguments that the CLI handles locally and does not send to the gateway.
-const CLIENT_ARGUMENTS: [&str; 2] = ["once", "watch"];
+const CLI_ONLY_ARGUMENTS: [&str; 2] = ["once", "watch"];
 
 /// Returns the clap definition of all operations, the commands that the admin API can run.
-pub(super) fn definitions() -> Command {
+pub(super) fn operation_definitions() -> Command {
     ignore_environment(Operation::augment_subcommands(Command::new("tenfour")))
 }
 
@@ -37,7 +37,7 @@ fn refers_to_local_resource(argument: &Arg) -> bool {
 
 fn command_specific_arguments(command: &Command) -> impl Iterator<Item = &Arg> {
     command.get_arguments().filter(|argument| {
-        !argument.is_global_set() && !CLIENT_ARGUMENTS.contains(&argument.get_id().as_str())
+        !argument.is_global_set() && !CLI_ONLY_ARGUMENTS.contains(&argument.get_id().as_str())
     })
 }
 
@@ -65,13 +65,13 @@ pub(super) fn is_list(argument: &Arg) -> bool {
 /// Returns the name of the command that `matches` selects, such as `admin/node/drain`, and the
 /// arguments that were given.
 pub(super) fn to_json(mut matches: &ArgMatches) -> Result<(String, Map<String, Value>)> {
-    let definitions = definitions();
-    let (mut command, mut names) = (&definitions, Vec::new());
+    let definitions = operation_definitions();
+    let (mut command, mut command_path) = (&definitions, Vec::new());
     while let Some((name, subcommand_matches)) = matches.subcommand()
         && let Some(selected_subcommand) = command.find_subcommand(name)
     {
         (command, matches) = (selected_subcommand, subcommand_matches);
-        names.push(name);
+        command_path.push(name);
     }
     let mut fields = Map::new();
     for argument in command_specific_arguments(command) {
@@ -97,12 +97,12 @@ pub(super) fn to_json(mut matches: &ArgMatches) -> Result<(String, Map<String, V
         };
         fields.insert(field_name(argument), value);
     }
-    Ok((names.join("/"), fields))
+    Ok((command_path.join("/"), fields))
 }
 
 /// Returns the command-line words for a command's JSON arguments. Values are passed as
 /// `--name=value` or after `--`, so none can be mistaken for an option.
-pub(super) fn to_words(
+pub(super) fn to_command_line(
     command: &Command,
     fields: &Map<String, Value>,
 ) -> Result<Vec<String>, String> {

@@ -23,25 +23,28 @@ impl AwsSettings {
     /// Loads the settings. As in the AWS CLI, keys in the environment take precedence over a
     /// profile's keys, unless the profile was selected with `--profile`.
     pub(super) fn load(
-        profile_option: Option<&str>,
+        profile_flag: Option<&str>,
         environment: impl Fn(&str) -> Option<String>,
     ) -> Result<Self> {
         let read_variable = |name: &str| environment(name).filter(|value| !value.is_empty());
-        let profile = profile_option
+        let profile = profile_flag
             .map(str::to_owned)
             .or_else(|| read_variable("AWS_PROFILE"));
         let profile = profile.unwrap_or_else(|| "default".to_owned());
         let mut options = BTreeMap::new();
-        for (name, default_path) in [
+        for (path_variable, default_path) in [
             ("AWS_CONFIG_FILE", ".aws/config"),
             ("AWS_SHARED_CREDENTIALS_FILE", ".aws/credentials"),
         ] {
             let home_path = || Some(Path::new(&read_variable("HOME")?).join(default_path));
-            let Some(path) = read_variable(name).map(PathBuf::from).or_else(home_path) else {
+            let Some(path) = read_variable(path_variable)
+                .map(PathBuf::from)
+                .or_else(home_path)
+            else {
                 continue;
             };
             match std::fs::read_to_string(&path) {
-                Ok(text) => options.extend(profile_options(&text, &profile)),
+                Ok(text) => options.extend(parse_profile_options(&text, &profile)),
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 Err(error) => {
                     return Err(error)
@@ -50,11 +53,11 @@ impl AwsSettings {
             }
         }
         let read_option = |name: &str| options.get(&name.to_lowercase()).cloned();
-        let credentials_from = |source: &dyn Fn(&str) -> Option<String>| {
+        let credentials_from = |lookup: &dyn Fn(&str) -> Option<String>| {
             Some(AwsCredentials {
-                access_key: source("AWS_ACCESS_KEY_ID")?,
-                secret_key: source("AWS_SECRET_ACCESS_KEY")?,
-                session_token: source("AWS_SESSION_TOKEN"),
+                access_key: lookup("AWS_ACCESS_KEY_ID")?,
+                secret_key: lookup("AWS_SECRET_ACCESS_KEY")?,
+                session_token: lookup("AWS_SESSION_TOKEN"),
             })
         };
         // Ignore the keys of a profile with `role_arn`: they are meant only for assuming that role.
@@ -64,7 +67,7 @@ impl AwsSettings {
             read_variable("AWS_ENDPOINT_URL_S3").or_else(|| read_variable("AWS_ENDPOINT_URL"));
         Ok(Self {
             credentials: credentials_from(&read_variable)
-                .filter(|_| profile_option.is_none())
+                .filter(|_| profile_flag.is_none())
                 .or(profile_credentials),
             endpoint: endpoint_from_environment.or_else(|| read_option("endpoint_url")),
             ca_bundle: read_variable("AWS_CA_BUNDLE")
@@ -89,7 +92,7 @@ impl AwsSettings {
 
 /// Parses the options of `profile` from the text of an AWS config or credentials file. Skips
 /// options that are nested below a service, such as `s3 =`.
-fn profile_options(text: &str, profile: &str) -> BTreeMap<String, String> {
+fn parse_profile_options(text: &str, profile: &str) -> BTreeMap<String, String> {
     let (mut options, mut is_in_profile, mut is_in_service_subsection) =
         (BTreeMap::new(), false, false);
     for line in text.trim_start_matches('\u{feff}').lines() {
@@ -116,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings_have_the_precedence_of_the_aws_cli() {
+    fn settings_precedence_matches_aws_cli() {
         let home = tempfile::tempdir().unwrap();
         let dir = home.path().join(".aws");
         std::fs::create_dir(&dir).unwrap();
@@ -130,7 +133,7 @@ mod tests {
         .unwrap();
         let config = "[profile ops]\nendpoint_url = http://a\ns3 =\n  endpoint_url = http://b\n[profile role]\nrole_arn = r\n";
         std::fs::write(dir.join("config"), config).unwrap();
-        let load = |profile, variables: &[(&str, &str)]| {
+        let load_key_and_endpoint = |profile, variables: &[(&str, &str)]| {
             let mut variables = BTreeMap::from_iter(variables.iter().copied());
             variables.insert("HOME", home.path().to_str().unwrap());
             let settings =
@@ -149,12 +152,24 @@ mod tests {
             ("AWS_SECRET_ACCESS_KEY", "s"),
         ];
         let ops_key_and_endpoint = ("ops-key".to_owned(), Some("http://a".to_owned()));
-        assert_eq!(load(None, &[]), ("default-key".to_owned(), None));
-        assert_eq!(load(None, &[("AWS_PROFILE", "ops")]), ops_key_and_endpoint);
-        assert_eq!(load(None, &environment_keys).0, "env-key");
-        assert_eq!(load(Some("ops"), &environment_keys), ops_key_and_endpoint);
         assert_eq!(
-            (load(Some("role"), &[]).0, load(Some("other"), &[]).0),
+            load_key_and_endpoint(None, &[]),
+            ("default-key".to_owned(), None)
+        );
+        assert_eq!(
+            load_key_and_endpoint(None, &[("AWS_PROFILE", "ops")]),
+            ops_key_and_endpoint
+        );
+        assert_eq!(load_key_and_endpoint(None, &environment_keys).0, "env-key");
+        assert_eq!(
+            load_key_and_endpoint(Some("ops"), &environment_keys),
+            ops_key_and_endpoint
+        );
+        assert_eq!(
+            (
+                load_key_and_endpoint(Some("role"), &[]).0,
+                load_key_and_endpoint(Some("other"), &[]).0
+            ),
             (String::new(), String::new())
         );
     }

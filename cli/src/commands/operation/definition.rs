@@ -96,7 +96,7 @@ impl Operation {
     }
 
     /// Whether this is `status --check` or `status --check-disks`.
-    pub(super) fn is_check(&self) -> bool {
+    pub(super) fn is_health_check(&self) -> bool {
         matches!(self, Self::Status { arguments, .. } if arguments.required_tolerance().is_some())
     }
 
@@ -121,7 +121,7 @@ impl Operation {
     }
 
     /// Whether `--json` prints a stream, with one line of JSON per run.
-    pub(super) fn is_stream(&self) -> bool {
+    pub(super) fn prints_json_lines(&self) -> bool {
         matches!(self, Self::Top { .. }) || self.pause_between_runs().is_some()
     }
 

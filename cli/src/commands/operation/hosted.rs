@@ -1,7 +1,9 @@
 //! Exposes the operations (`status`, `top`, `admin`, `import` and `remote`) through a gateway's
 //! admin API. Defines each command's name, required IAM actions and OpenAPI description.
 
-use super::arguments::{api_arguments, definitions, field_name, is_flag, is_list, to_words};
+use super::arguments::{
+    api_arguments, field_name, is_flag, is_list, operation_definitions, to_command_line,
+};
 use super::definition::{Operation, error_text};
 use crate::commands::session::{Access, Session};
 use clap::{Arg, Command, FromArgMatches as _};
@@ -10,21 +12,23 @@ use std::any::TypeId;
 use std::sync::Arc;
 use tenfour_admin::commands::{Commands, InvalidCommand, Outcome, PATH_PREFIX, PreparedCommand};
 use tenfour_daemon::exit::CheckFailed;
-use tenfour_daemon::process::gateway::CommandHost;
+use tenfour_daemon::process::gateway::GatewayCommandContext;
 
-const GET_CLUSTER: &str = "tenfour:GetCluster";
-const UPDATE_CLUSTER: &str = "tenfour:UpdateCluster";
+const GET_CLUSTER_ACTION: &str = "tenfour:GetCluster";
+const UPDATE_CLUSTER_ACTION: &str = "tenfour:UpdateCluster";
 /// Arguments whose values must not be logged.
 const SECRET_FIELDS: [&str; 2] = ["secret_key", "token"];
 
 /// Returns the IAM action that a command requires, or `None` if the admin API does not offer the
 /// command. Some commands only show a setting when called without arguments, and then require only
 /// read access.
-fn required_action(name: &str, has_arguments: bool) -> Option<&'static str> {
-    let words: Vec<&str> = name.split('/').collect();
+fn required_action(command_path: &str, has_arguments: bool) -> Option<&'static str> {
+    let words: Vec<&str> = command_path.split('/').collect();
     let ["admin", ref admin_words @ ..] = words[..] else {
         return match words[..] {
-            ["status" | "top"] | ["remote", "list"] | ["import", "status"] => Some(GET_CLUSTER),
+            ["status" | "top"] | ["remote", "list"] | ["import", "status"] => {
+                Some(GET_CLUSTER_ACTION)
+            }
             ["remote", _] => Some("tenfour:ManageRemotes"),
             ["import", "start" | "verify" | "finish" | "cancel"] => Some("tenfour:ManageImports"),
             _ => None,
@@ -34,12 +38,12 @@ fn required_action(name: &str, has_arguments: bool) -> Option<&'static str> {
         ["user", _] => "tenfour:ManageUsers",
         ["token", _] => "tenfour:ManageJoinTokens",
         ["usage" | "explain" | "check-policies"] | [_, "list" | "show" | "usage" | "status"] => {
-            GET_CLUSTER
+            GET_CLUSTER_ACTION
         }
         ["defaults" | "level" | "rebalance" | "split-group" | "move-group" | "stripes"]
             if !has_arguments =>
         {
-            GET_CLUSTER
+            GET_CLUSTER_ACTION
         }
         ["bucket" | "replication", _] | ["defaults" | "encrypt"] => "tenfour:ManageBuckets",
         ["quota", _] => "tenfour:ManageQuotas",
@@ -48,15 +52,15 @@ fn required_action(name: &str, has_arguments: bool) -> Option<&'static str> {
         | [
             "level" | "rebalance" | "split-group" | "move-group" | "lay-groups" | "backup-metadata"
             | "scrub" | "verify" | "stripes",
-        ] => UPDATE_CLUSTER,
+        ] => UPDATE_CLUSTER_ACTION,
         _ => return None,
     })
 }
 
 /// Returns the `iam:` actions that a command requires in addition to its `required_action`. They
 /// prevent a caller who has only `tenfour:*` from taking over another user's account.
-fn additional_actions(name: &str) -> &'static [&'static str] {
-    match name.strip_prefix("admin/user/") {
+fn additional_actions(command_path: &str) -> &'static [&'static str] {
+    match command_path.strip_prefix("admin/user/") {
         None => &[],
         Some("list") => &["iam:ListUsers", "iam:ListAccessKeys"],
         Some("add") => &["iam:CreateUser", "iam:CreateAccessKey"],
@@ -85,11 +89,11 @@ fn parse_call(
     fields: &Map<String, Value>,
 ) -> Result<(Operation, &'static str), InvalidCommand> {
     let action = required_action(name, !fields.is_empty()).ok_or(InvalidCommand::Unknown)?;
-    let definitions = definitions();
+    let definitions = operation_definitions();
     let command = name
         .split('/')
         .try_fold(&definitions, Command::find_subcommand);
-    let argument_words = to_words(command.ok_or(InvalidCommand::Unknown)?, fields)
+    let argument_words = to_command_line(command.ok_or(InvalidCommand::Unknown)?, fields)
         .map_err(InvalidCommand::Arguments)?;
     let command_words = ["tenfour"]
         .into_iter()
@@ -106,9 +110,9 @@ fn parse_call(
     Ok((operation, action))
 }
 
-struct HostedCommands(Arc<CommandHost>);
+struct GatewayCommands(Arc<GatewayCommandContext>);
 
-impl std::fmt::Debug for HostedCommands {
+impl std::fmt::Debug for GatewayCommands {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter
             .debug_tuple("HostedCommands")
@@ -119,11 +123,11 @@ impl std::fmt::Debug for HostedCommands {
 
 /// Returns the admin API's implementation of the commands, which runs them inside the gateway that
 /// `host` describes.
-pub fn hosted_commands(host: CommandHost) -> Arc<dyn Commands> {
-    Arc::new(HostedCommands(Arc::new(host)))
+pub fn hosted_commands(host: GatewayCommandContext) -> Arc<dyn Commands> {
+    Arc::new(GatewayCommands(Arc::new(host)))
 }
 
-impl Commands for HostedCommands {
+impl Commands for GatewayCommands {
     fn prepare(
         &self,
         name: &str,
@@ -185,7 +189,7 @@ pub fn openapi_paths() -> Map<String, Value> {
         }
         Some((format!("{PATH_PREFIX}{name}"), json!({ "post": operation })))
     };
-    leaf_commands(&definitions())
+    leaf_commands(&operation_definitions())
         .into_iter()
         .filter_map(to_path_item)
         .collect()
@@ -230,13 +234,16 @@ mod tests {
     use super::*;
     use crate::commands::operation::arguments::to_json;
 
-    fn parse_json(name: &str, fields: &Value) -> Result<(Operation, &'static str), InvalidCommand> {
+    fn parse_json_call(
+        name: &str,
+        fields: &Value,
+    ) -> Result<(Operation, &'static str), InvalidCommand> {
         parse_call(name, fields.as_object().unwrap())
     }
 
     #[test]
-    fn every_command_that_needs_no_cluster_key_is_offered() {
-        let (definitions, paths) = (definitions(), openapi_paths());
+    fn admin_api_offers_all_commands_except_those_needing_cluster_key() {
+        let (definitions, paths) = (operation_definitions(), openapi_paths());
         let names = leaf_commands(&definitions)
             .into_iter()
             .map(|(name, _)| name);
@@ -259,8 +266,8 @@ mod tests {
             "admin explain --user a --action s3:GetObject --resource * --context aws:SourceIp=10.0.0.1",
             "admin kms create --description=--json -- --data",
         ] {
-            let matches =
-                definitions().get_matches_from(["tenfour"].into_iter().chain(line.split(' ')));
+            let matches = operation_definitions()
+                .get_matches_from(["tenfour"].into_iter().chain(line.split(' ')));
             let (name, fields) = to_json(&matches).unwrap();
             let expected = Operation::from_arg_matches(&matches).unwrap();
             assert_eq!(
@@ -271,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn local_and_invalid_arguments_are_rejected() {
+    fn admin_api_rejects_local_and_invalid_arguments() {
         for (name, fields) in [
             ("admin/kms/status", json!({ "master_key_file": "key" })),
             ("status", json!({ "config": "file" })),
@@ -281,7 +288,10 @@ mod tests {
             ("admin/node/replace", json!({ "new": 1 })),
         ] {
             assert!(
-                matches!(parse_json(name, &fields), Err(InvalidCommand::Arguments(_))),
+                matches!(
+                    parse_json_call(name, &fields),
+                    Err(InvalidCommand::Arguments(_))
+                ),
                 "{name} {fields}"
             );
         }
@@ -293,14 +303,17 @@ mod tests {
             "",
         ] {
             assert!(
-                matches!(parse_json(name, &json!({})), Err(InvalidCommand::Unknown)),
+                matches!(
+                    parse_json_call(name, &json!({})),
+                    Err(InvalidCommand::Unknown)
+                ),
                 "{name}"
             );
         }
     }
 
     #[test]
-    fn narrow_integer_arguments_are_described_as_integers() {
+    fn u8_argument_has_integer_schema() {
         let paths = openapi_paths();
         let body = &paths[&format!("{PATH_PREFIX}admin/stripes")]["post"]["requestBody"];
         let properties = &body["content"]["application/json"]["schema"]["properties"];
@@ -309,8 +322,8 @@ mod tests {
 
     #[test]
     fn showing_a_setting_requires_only_read_access() {
-        let action_for = |fields| parse_json("admin/rebalance", &fields).unwrap().1;
-        assert_eq!(action_for(json!({})), GET_CLUSTER);
-        assert_eq!(action_for(json!({ "pause": true })), UPDATE_CLUSTER);
+        let action_for = |fields| parse_json_call("admin/rebalance", &fields).unwrap().1;
+        assert_eq!(action_for(json!({})), GET_CLUSTER_ACTION);
+        assert_eq!(action_for(json!({ "pause": true })), UPDATE_CLUSTER_ACTION);
     }
 }

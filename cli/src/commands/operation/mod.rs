@@ -18,17 +18,17 @@ use anyhow::{Context, Result, bail};
 use aws_profile::AwsSettings;
 use clap::ArgMatches;
 use definition::ConnectionArguments;
-use remote::RemoteCommand;
+use remote::AdminApiCall;
 use std::sync::Arc;
 use tenfour_admin::commands::Event;
-use tenfour_daemon::connect::ClusterArguments;
+use tenfour_daemon::connect::ClusterLocation;
 use tenfour_daemon::exit::CheckFailed;
 use tenfour_types::Scaled;
 use terminal::Terminal;
 
 enum Runner {
     Local(Session),
-    Remote(Box<RemoteCommand>),
+    Remote(Box<AdminApiCall>),
 }
 
 /// Runs the operation. `matches` is the parsed command line, which is forwarded if a gateway runs
@@ -36,17 +36,17 @@ enum Runner {
 pub async fn run(operation: Operation, matches: &ArgMatches) -> Result<()> {
     let terminal = Arc::new(Terminal::new(
         operation.connection().json,
-        operation.is_stream(),
+        operation.prints_json_lines(),
     ));
     let result = run_once_or_repeatedly(&operation, matches, &terminal).await;
     terminal.clear_progress();
     match result {
         // Monitoring systems read the reason for a failed health check from standard output, so
         // print the error there even if the cluster was unreachable.
-        Err(error) if operation.is_check() && !error.is::<CheckFailed>() => {
-            let (line, result) = check::describe(&Err(error));
+        Err(error) if operation.is_health_check() && !error.is::<CheckFailed>() => {
+            let (line, json_result) = check::format_outcome(&Err(error));
             terminal.show(Event::Output(line));
-            terminal.show(Event::Result(result));
+            terminal.show(Event::Result(json_result));
             Err(CheckFailed.into())
         }
         result => result,
@@ -60,9 +60,9 @@ async fn run_once_or_repeatedly(
 ) -> Result<()> {
     let runner = match select_cluster(operation)? {
         ClusterRoute::Endpoint(endpoint, settings) => {
-            Runner::Remote(Box::new(RemoteCommand::new(&endpoint, &settings, matches)?))
+            Runner::Remote(Box::new(AdminApiCall::new(&endpoint, &settings, matches)?))
         }
-        ClusterRoute::Cluster(cluster) => {
+        ClusterRoute::Direct(cluster) => {
             let terminal = terminal.clone();
             let sink = Box::new(move |event| terminal.show(event));
             Runner::Local(Session::new(Access::Direct(cluster), sink))
@@ -71,11 +71,11 @@ async fn run_once_or_repeatedly(
     let pause = operation.pause_between_runs();
     loop {
         if pause.is_some() {
-            terminal.start_screen();
+            terminal.clear_before_next_output();
         }
         match &runner {
             Runner::Local(session) => operation.clone().execute(session).await?,
-            Runner::Remote(command) if operation.is_check() => {
+            Runner::Remote(command) if operation.is_health_check() => {
                 let max_wait = check::REMOTE_CHECK_TIMEOUT.scaled();
                 let result = tokio::time::timeout(max_wait, command.run(terminal)).await;
                 result.context("timed out waiting for the gateway to run the health check")??;
@@ -88,7 +88,7 @@ async fn run_once_or_repeatedly(
 }
 
 enum ClusterRoute {
-    Cluster(ClusterArguments),
+    Direct(ClusterLocation),
     Endpoint(String, AwsSettings),
 }
 
@@ -103,30 +103,30 @@ fn select_cluster(operation: &Operation) -> Result<ClusterRoute> {
         ca_bundle,
         ..
     } = operation.connection();
-    let has_remote_option = endpoint.is_some() || profile.is_some() || ca_bundle.is_some();
-    if has_remote_option && (cluster.data.is_some() || cluster.config.is_some()) {
+    let has_admin_api_option = endpoint.is_some() || profile.is_some() || ca_bundle.is_some();
+    if has_admin_api_option && (cluster.data.is_some() || cluster.config.is_some()) {
         bail!("--endpoint, --profile and --ca-bundle cannot be combined with --data or --config");
     }
     if operation.needs_cluster_key() {
-        if has_remote_option {
+        if has_admin_api_option {
             bail!(
                 "this command needs the cluster key, so it cannot run through --endpoint: run it on a host of the cluster"
             );
         }
-        return Ok(ClusterRoute::Cluster(cluster.resolve()?));
+        return Ok(ClusterRoute::Direct(cluster.resolve()?));
     }
-    if let Some(cluster) = cluster.find().filter(|_| !has_remote_option) {
-        return Ok(ClusterRoute::Cluster(cluster));
+    if let Some(cluster) = cluster.find().filter(|_| !has_admin_api_option) {
+        return Ok(ClusterRoute::Direct(cluster));
     }
     let mut settings = AwsSettings::load(profile.as_deref(), |name| std::env::var(name).ok())?;
     settings.ca_bundle = ca_bundle.clone().or(settings.ca_bundle);
     match endpoint.clone().or(settings.endpoint.take()) {
         Some(endpoint) => Ok(ClusterRoute::Endpoint(endpoint, settings)),
-        None if has_remote_option => {
+        None if has_admin_api_option => {
             bail!("no endpoint: pass --endpoint URL, or set `endpoint_url` in the profile")
         }
         None => match cluster.resolve() {
-            Ok(cluster) => Ok(ClusterRoute::Cluster(cluster)),
+            Ok(cluster) => Ok(ClusterRoute::Direct(cluster)),
             Err(error) => bail!("{error}; from any other machine, pass --endpoint URL"),
         },
     }

@@ -2,25 +2,25 @@
 
 use super::arguments::to_json;
 use super::aws_profile::AwsSettings;
-use super::terminal::{Terminal, printable};
+use super::terminal::{Terminal, replace_control_characters};
 use anyhow::{Context, Result, anyhow, bail};
 use clap::ArgMatches;
 use serde_json::Value;
-use tenfour_admin::commands::{EVENT_STREAM, Event, Outcome, PATH_PREFIX};
+use tenfour_admin::commands::{EVENT_STREAM_MEDIA_TYPE, Event, Outcome, PATH_PREFIX};
 use tenfour_client::ClientError;
 use tenfour_client::admin::AdminClient;
 use tenfour_daemon::exit::CheckFailed;
 
 const CONNECTION_LOST_MESSAGE: &str = "the connection to the gateway closed before the command finished; the command may have taken effect";
 
-pub(super) struct RemoteCommand {
+pub(super) struct AdminApiCall {
     client: AdminClient,
     endpoint: String,
     path: String,
     body: String,
 }
 
-impl RemoteCommand {
+impl AdminApiCall {
     pub(super) fn new(
         endpoint: &str,
         settings: &AwsSettings,
@@ -45,9 +45,9 @@ impl RemoteCommand {
     pub(super) async fn run(&self, terminal: &Terminal) -> Result<()> {
         let response = self
             .client
-            .post(&self.path, self.body.clone(), EVENT_STREAM)
+            .post(&self.path, self.body.clone(), EVENT_STREAM_MEDIA_TYPE)
             .await;
-        let mut lines = response.map_err(|error| self.to_operator_error(error))?;
+        let mut lines = response.map_err(|error| self.to_readable_error(error))?;
         while let Some(line) = lines.next_line().await.context(CONNECTION_LOST_MESSAGE)? {
             if line.is_empty() {
                 continue;
@@ -61,7 +61,9 @@ impl RemoteCommand {
                     return match outcome {
                         Outcome::Succeeded => Ok(()),
                         Outcome::CheckFailed => Err(CheckFailed.into()),
-                        Outcome::Failed { message } => Err(anyhow!(printable(&message))),
+                        Outcome::Failed { message } => {
+                            Err(anyhow!(replace_control_characters(&message)))
+                        }
                     };
                 }
                 event => terminal.show(event),
@@ -70,7 +72,7 @@ impl RemoteCommand {
         bail!(CONNECTION_LOST_MESSAGE)
     }
 
-    fn to_operator_error(&self, error: ClientError) -> anyhow::Error {
+    fn to_readable_error(&self, error: ClientError) -> anyhow::Error {
         let ClientError::Status { status, text } = error else {
             return error.into();
         };
@@ -80,11 +82,13 @@ impl RemoteCommand {
         );
         let message = match (body["code"].as_str(), body["message"].as_str()) {
             (Some("NotFound"), _) => {
-                format!("the gateway at {endpoint} does not support this command: upgrade the gateway")
+                format!(
+                    "the gateway at {endpoint} does not support this command: upgrade the gateway"
+                )
             }
             (Some(code), Some(message)) => format!("{code}: {message}"),
             _ => format!("{endpoint} responded with {status}: {text}"),
         };
-        anyhow!(printable(&message))
+        anyhow!(replace_control_characters(&message))
     }
 }

@@ -13,7 +13,7 @@ const CLEAR_SCREEN: &str = "\x1b[2J\x1b[3J\x1b[H";
 pub(super) struct Terminal {
     prints_json: bool,
     /// Whether each JSON value is printed as one line.
-    is_stream: bool,
+    prints_json_lines: bool,
     /// Whether to clear the screen before the next output. Clearing is deferred until then, so that
     /// the screen is never blank.
     is_screen_stale: AtomicBool,
@@ -24,14 +24,14 @@ impl Terminal {
     pub(super) fn new(prints_json: bool, is_stream: bool) -> Self {
         Self {
             prints_json,
-            is_stream,
+            prints_json_lines: is_stream,
             is_screen_stale: AtomicBool::new(false),
             spinner: Mutex::new(None),
         }
     }
 
     /// Makes the next output replace what is on the screen.
-    pub(super) fn start_screen(&self) {
+    pub(super) fn clear_before_next_output(&self) {
         self.is_screen_stale
             .store(stdout().is_terminal(), Ordering::Relaxed);
     }
@@ -56,24 +56,26 @@ impl Terminal {
                 let mut spinner = self.spinner.lock().unwrap_or_else(PoisonError::into_inner);
                 spinner
                     .get_or_insert_with(ProgressBar::new_spinner)
-                    .set_message(printable(&text));
+                    .set_message(replace_control_characters(&text));
             }
             Event::Output(text) if !self.prints_json => {
                 if self.is_screen_stale.swap(false, Ordering::Relaxed) {
                     print!("{CLEAR_SCREEN}");
                 }
-                println!("{}", printable(&text));
+                println!("{}", replace_control_characters(&text));
             }
-            Event::Result(result) if self.prints_json && self.is_stream => println!("{result}"),
+            Event::Result(result) if self.prints_json && self.prints_json_lines => {
+                println!("{result}")
+            }
             Event::Result(result) if self.prints_json => println!("{result:#}"),
-            Event::Notice(text) => notice(&printable(&text)),
+            Event::Notice(text) => notice(&replace_control_characters(&text)),
             Event::Output(_) | Event::Result(_) | Event::End(_) => {}
         }
     }
 }
 
 /// Replaces all control characters except newlines, to prevent terminal escape injection.
-pub(super) fn printable(text: &str) -> String {
+pub(super) fn replace_control_characters(text: &str) -> String {
     text.replace(
         |character: char| character.is_control() && character != '\n',
         "\u{fffd}",

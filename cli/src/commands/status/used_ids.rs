@@ -56,14 +56,14 @@ impl UsedIds {
     /// or, if that range is exhausted, below `FIRST_AUTO_ASSIGNED_ID`. Returns `None` if both are
     /// exhausted, or if the removed ids are unknown.
     fn next_disk_id(&self) -> Option<u32> {
-        let next_unused_id_below = |limit| {
+        let id_after_highest_used_below = |limit| {
             self.disks
                 .range(..limit)
                 .next_back()
                 .map_or(1, |max_id| max_id + 1)
         };
-        let next_id = match next_unused_id_below(FIRST_DIR_DERIVED_ID) {
-            FIRST_DIR_DERIVED_ID => next_unused_id_below(FIRST_AUTO_ASSIGNED_ID),
+        let next_id = match id_after_highest_used_below(FIRST_DIR_DERIVED_ID) {
+            FIRST_DIR_DERIVED_ID => id_after_highest_used_below(FIRST_AUTO_ASSIGNED_ID),
             next_id => next_id,
         };
         (self.includes_removed_ids && next_id < FIRST_AUTO_ASSIGNED_ID).then_some(next_id)
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn next_disk_id_is_unused_and_not_directory_derived() {
+    fn next_disk_id_prefers_range_below_directory_derived_ids() {
         assert_eq!(
             (
                 next_disk_id_given(&[]),

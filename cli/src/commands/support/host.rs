@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn thread_stat_parses_with_any_name() {
+    fn thread_name_may_contain_parentheses() {
         let text = "42 (read-t1) (x)) S 1 42 42 0 -1 4194560 10 0 0 0 7 5 0 0 20 0 1 0 99 1 2 3";
         assert_eq!(parse_stat(text), Some(("read-t1) (x)".to_owned(), 12)));
         assert_eq!(parse_stat("42 (x"), None);

@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 use tenfour_daemon::config;
-use tenfour_daemon::connect::{ClusterArguments, ClusterOptions};
+use tenfour_daemon::connect::{ClusterLocation, ClusterOptions};
 use tenfour_daemon::exporter::scrape_once;
 use tenfour_daemon::files::PathContext;
 use tenfour_daemon::log::notice;
@@ -53,11 +53,11 @@ pub struct SupportArguments {
 /// The collected files, and the reason why each missing file could not be collected.
 #[derive(Default)]
 struct Bundle {
-    members: Vec<Member>,
+    members: Vec<BundleFile>,
     missing_reasons: Vec<String>,
 }
 
-struct Member {
+struct BundleFile {
     name: String,
     description: &'static str,
     bytes: Vec<u8>,
@@ -70,7 +70,7 @@ impl Bundle {
         description: &'static str,
         bytes: impl Into<Vec<u8>>,
     ) {
-        self.members.push(Member {
+        self.members.push(BundleFile {
             name: name.into(),
             description,
             bytes: bytes.into(),
@@ -90,7 +90,7 @@ impl Bundle {
     }
 
     fn as_json(&self, path: &Path, archive_bytes: u64) -> Value {
-        let member_json = |member: &Member| json!({ "name": member.name, "bytes": member.bytes.len(), "description": member.description });
+        let member_json = |member: &BundleFile| json!({ "name": member.name, "bytes": member.bytes.len(), "description": member.description });
         json!({
             "path": path.to_string_lossy(), "bytes": archive_bytes,
             "files": self.members.iter().map(member_json).collect::<Vec<_>>(), "missing": self.missing_reasons,
@@ -99,7 +99,7 @@ impl Bundle {
 
     /// Returns the table of contents: one line per collected file, then one per missing file.
     fn table_of_contents(&self) -> String {
-        let format_line = |member: &Member| {
+        let format_line = |member: &BundleFile| {
             format!(
                 "{:<40} {:>9}  {}\n",
                 member.name,
@@ -168,7 +168,7 @@ pub async fn run(
     Ok(())
 }
 
-async fn collect_bundle(cluster: &ClusterArguments) -> Bundle {
+async fn collect_bundle(cluster: &ClusterLocation) -> Bundle {
     let mut bundle = Bundle::default();
     bundle.add(
         "version.txt",
@@ -220,7 +220,7 @@ async fn collect_bundle(cluster: &ClusterArguments) -> Bundle {
 }
 
 /// Runs another tenfour subcommand against the same cluster, and returns its output.
-async fn run_subcommand(cluster: &ClusterArguments, arguments: &[&str]) -> Result<String> {
+async fn run_subcommand(cluster: &ClusterLocation, arguments: &[&str]) -> Result<String> {
     let mut command =
         Command::new(std::env::current_exe().context("failed to locate the tenfour executable")?);
     command.args(arguments);
@@ -257,7 +257,7 @@ async fn run_and_capture_output(mut command: Command) -> Result<String> {
 /// Adds the configuration files. With `--config`, these are all TOML files in that file's
 /// directory. Otherwise they are the files of the `tenfour up` cluster and of each of its
 /// processes.
-fn add_configuration(bundle: &mut Bundle, cluster: &ClusterArguments) {
+fn add_configuration(bundle: &mut Bundle, cluster: &ClusterLocation) {
     let toml_files_in = |dir: &Path| {
         let entries = fs::read_dir(dir)
             .into_iter()
@@ -294,14 +294,14 @@ fn add_configuration(bundle: &mut Bundle, cluster: &ClusterArguments) {
             .parent()
             .and_then(Path::file_name)
             .filter(|_| path.ends_with("config.toml"));
-        let file_stem = process_name
+        let base_name = process_name
             .or(path.file_name())
             .unwrap_or_default()
             .to_string_lossy()
             .into_owned();
         let redacted_text =
             config::read_table(&path).map(|table| redacted::redact_table(table).to_string());
-        let member_name = format!("configuration/{}.toml", file_stem.trim_end_matches(".toml"));
+        let member_name = format!("configuration/{}.toml", base_name.trim_end_matches(".toml"));
         bundle.add_or_record_missing(&member_name, "secrets removed", redacted_text);
     }
 }
@@ -360,7 +360,7 @@ mod tests {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, text).unwrap();
         }
-        let cluster = ClusterArguments {
+        let cluster = ClusterLocation {
             data: data_dir.to_owned(),
             config: None,
         };

@@ -54,7 +54,7 @@ pub async fn run(session: &Session, TopArguments { interval, .. }: TopArguments)
     let earlier_sample = take_sample(&metadata, session).await?;
     sleep(interval.0).await;
     let mut rates = Rates::between(&earlier_sample, &take_sample(&metadata, session).await?);
-    if !session.caller().may_see_requests {
+    if !session.caller().may_read_audit_log {
         rates.slowest_requests.clear();
     }
     render::print(session, &rates);

@@ -114,9 +114,9 @@ impl Rates {
 fn operation_rates(
     earlier_sample: &Sample,
     later_sample: &Sample,
-    seconds: f64,
+    interval_seconds: f64,
 ) -> Vec<OperationRate> {
-    let mut totals = BTreeMap::<String, OperationMetrics>::new();
+    let mut deltas_by_operation = BTreeMap::<String, OperationMetrics>::new();
     for (gateway, metrics) in &later_sample.gateways {
         // Skip gateways that are missing from the earlier sample, since they have no baseline.
         let Some(previous_metrics) = earlier_sample.gateways.get(gateway) else {
@@ -125,7 +125,7 @@ fn operation_rates(
         let mut previous_by_operation = previous_metrics.by_operation();
         for (operation, current) in metrics.by_operation() {
             let previous = previous_by_operation.remove(&operation).unwrap_or_default();
-            let total = totals.entry(operation).or_default();
+            let total = deltas_by_operation.entry(operation).or_default();
             total.times.add(&current.times.since(&previous.times));
             total
                 .first_byte
@@ -137,15 +137,15 @@ fn operation_rates(
     }
     let to_rate = |(operation, total): (String, OperationMetrics)| OperationRate {
         operation,
-        per_second: total.times.count() as f64 / seconds,
-        errors_per_second: total.errors as f64 / seconds,
+        per_second: total.times.count() as f64 / interval_seconds,
+        errors_per_second: total.errors as f64 / interval_seconds,
         first_byte_p50_seconds: total.first_byte.quantile(0.5),
         first_byte_p99_seconds: total.first_byte.quantile(0.99),
         p99_seconds: total.times.quantile(0.99),
-        received_bytes_per_second: total.received as f64 / seconds,
-        sent_bytes_per_second: total.sent as f64 / seconds,
+        received_bytes_per_second: total.received as f64 / interval_seconds,
+        sent_bytes_per_second: total.sent as f64 / interval_seconds,
     };
-    let mut rates: Vec<_> = totals
+    let mut rates: Vec<_> = deltas_by_operation
         .into_iter()
         .map(to_rate)
         .filter(|rate| rate.per_second > 0.0)
@@ -171,12 +171,16 @@ fn mean_latency(before: Option<&HistogramSnapshot>, after: &HistogramSnapshot) -
 fn operations_per_second(
     before: Option<&HistogramSnapshot>,
     after: &HistogramSnapshot,
-    seconds: f64,
+    interval_seconds: f64,
 ) -> f64 {
-    before.map_or(0, |before| after.since(before).count()) as f64 / seconds
+    before.map_or(0, |before| after.since(before).count()) as f64 / interval_seconds
 }
 
-fn disk_rates(earlier_sample: &Sample, later_sample: &Sample, seconds: f64) -> Vec<DiskRate> {
+fn disk_rates(
+    earlier_sample: &Sample,
+    later_sample: &Sample,
+    interval_seconds: f64,
+) -> Vec<DiskRate> {
     let to_rate = |(key, disk): (&(NodeId, DiskId), &DiskMetrics)| {
         let previous = earlier_sample.disks.get(key);
         let (previous_writes, previous_flushes, previous_reads) = (
@@ -187,8 +191,12 @@ fn disk_rates(earlier_sample: &Sample, later_sample: &Sample, seconds: f64) -> V
         DiskRate {
             node: key.0.0,
             disk: key.1.0,
-            writes_per_second: operations_per_second(previous_writes, &disk.writes, seconds),
-            reads_per_second: operations_per_second(previous_reads, &disk.reads, seconds),
+            writes_per_second: operations_per_second(
+                previous_writes,
+                &disk.writes,
+                interval_seconds,
+            ),
+            reads_per_second: operations_per_second(previous_reads, &disk.reads, interval_seconds),
             write_seconds: mean_latency(previous_writes, &disk.writes),
             flush_seconds: mean_latency(previous_flushes, &disk.flushes),
             read_seconds: mean_latency(previous_reads, &disk.reads),
@@ -221,12 +229,12 @@ fn replica_rates(
     interval_seconds: f64,
 ) -> Vec<ReplicaRate> {
     let merge_commit_latencies = |metrics: &ReplicaMetrics| {
-        let mut sum = HistogramSnapshot::default();
+        let mut merged_latencies = HistogramSnapshot::default();
         metrics
             .commits
             .iter()
-            .for_each(|(_, latencies)| sum.add(latencies));
-        sum
+            .for_each(|(_, latencies)| merged_latencies.add(latencies));
+        merged_latencies
     };
     let to_rate = |(id, metrics): (&u64, &ReplicaMetrics)| {
         let previous = earlier_sample.replicas.get(id);
@@ -280,8 +288,8 @@ mod tests {
         histogram.snapshot()
     }
 
-    fn sample(
-        interval_seconds: u64,
+    fn sample_with_flushes(
+        seconds_since_start: u64,
         start: Instant,
         flushes_by_node: &[(u32, HistogramSnapshot)],
     ) -> Sample {
@@ -297,7 +305,7 @@ mod tests {
             )
         };
         Sample {
-            taken_at: start + Duration::from_secs(interval_seconds),
+            taken_at: start + Duration::from_secs(seconds_since_start),
             gateways: BTreeMap::new(),
             disks: flushes_by_node.iter().map(disk_metrics).collect(),
             replicas: BTreeMap::new(),
@@ -312,8 +320,8 @@ mod tests {
         later_flushes[6].1 = histogram_of(100, 3);
         later_flushes[6].1.add(&histogram_of(5, 200));
         let rates = Rates::between(
-            &sample(0, start, &earlier_flushes),
-            &sample(5, start, &later_flushes),
+            &sample_with_flushes(0, start, &earlier_flushes),
+            &sample_with_flushes(5, start, &later_flushes),
         );
         let slowest_disk = &rates.disks[0];
         assert_eq!(
@@ -327,8 +335,8 @@ mod tests {
         assert!(rates.disks[1..].iter().all(|disk| !disk.is_slow));
         // If the disks were idle during the interval, the means since startup are used.
         let rates = Rates::between(
-            &sample(5, start, &later_flushes),
-            &sample(10, start, &later_flushes),
+            &sample_with_flushes(5, start, &later_flushes),
+            &sample_with_flushes(10, start, &later_flushes),
         );
         assert_eq!(
             (rates.disks[0].node, rates.disks[0].writes_per_second),
@@ -339,7 +347,7 @@ mod tests {
     #[test]
     fn hung_disk_is_slow_before_any_operation_completes() {
         let start = Instant::now();
-        let mut sample_with_hung_disk = sample(
+        let mut sample_with_hung_disk = sample_with_flushes(
             1,
             start,
             &[
@@ -353,12 +361,12 @@ mod tests {
             .get_mut(&(NodeId(3), DiskId(30)))
             .unwrap()
             .busy_ms = 4000;
-        let rates = Rates::between(&sample(0, start, &[]), &sample_with_hung_disk);
+        let rates = Rates::between(&sample_with_flushes(0, start, &[]), &sample_with_hung_disk);
         assert_eq!((rates.disks[0].node, rates.disks[0].is_slow), (3, true));
     }
 
     #[test]
-    fn rates_sum_gateways_over_the_sample_interval() {
+    fn request_rates_are_summed_over_gateways() {
         let (start, request_counters) = (Instant::now(), RequestCounters::default());
         let get_request = CompletedRequest {
             operation: Operation::GetObject,
@@ -371,13 +379,13 @@ mod tests {
             bytes_sent: 1000,
             bucket: None,
         };
-        let sample_at = |interval_seconds| {
+        let sample_at = |seconds_since_start| {
             let gateways = ["a", "b"]
                 .map(|name| (name.to_owned(), request_counters.metrics()))
                 .into();
             Sample {
                 gateways,
-                ..sample(interval_seconds, start, &[])
+                ..sample_with_flushes(seconds_since_start, start, &[])
             }
         };
         request_counters.record(&get_request, SlowRequest::default);
@@ -405,7 +413,7 @@ mod tests {
         assert!(get_rate.first_byte_p99_seconds.unwrap() <= 0.0025);
         assert_eq!(rates.slowest_requests.len(), SLOWEST_REQUESTS_MAX);
         assert!(
-            Rates::between(&sample(0, start, &[]), &sample_at(2))
+            Rates::between(&sample_with_flushes(0, start, &[]), &sample_at(2))
                 .operations
                 .is_empty()
         );

@@ -1,16 +1,16 @@
 //! Tests that `status`, `status --json`, `status --check-disks` and the metrics agree on the health
 //! of a host with five disks, before and after a disk is lost.
 
-use super::{disk_section, is_fully_redundant, wait_until};
+use super::{disk_section, is_fully_redundant, wait_for_status};
 use crate::common::{
-    ChildGuard, TestCluster, TestDirectory, block_on, eventually, http_get, tenfour_binary,
+    ChildGuard, TestCluster, TestDirectory, block_on, http_get, retry_until_success, tenfour_binary,
 };
 use serde_json::json;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use tenfour_client::Pattern;
 use tenfour_daemon::config::{self, NodeFile};
-use tenfour_daemon::connect::{cluster_section_of, connect};
+use tenfour_daemon::connect::{connect, read_local_cluster_section};
 use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_types::DiskId;
 
@@ -73,32 +73,35 @@ fn unmounted_disk_is_reported_before_and_after_rebuild() {
         ChildGuard(command.spawn().expect("failed to start the node"))
     };
     let node = start_node();
-    wait_until(&cluster, "node 2 registers", |status| {
+    wait_for_status(&cluster, "node 2 registers", |status| {
         status["waiting"] == json!([2])
     });
     run_tenfour(&["admin", "node", "add", "2"]);
     run_tenfour(&["admin", "rebalance", "--slots", "1024"]);
     run_tenfour(&["admin", "node", "drain", "1", "--force"]);
-    wait_until(&cluster, "node 1 is empty", |status| {
+    wait_for_status(&cluster, "node 1 is empty", |status| {
         is_fully_redundant(status) && status["nodes"][0]["state"] == "empty"
     });
     let (client, body) = (cluster.client(0, "health"), Pattern::new(1, 1 << 20));
     block_on(async {
-        eventually(async || client.create_bucket().await).await;
-        eventually(async || client.put("object", body).await).await;
+        retry_until_success(async || client.create_bucket().await).await;
+        retry_until_success(async || client.put("object", body).await).await;
     });
 
     let (_exporter, address) = cluster.start_exporter();
     let assert_all_outputs_report =
-        |state: &str, health_gauge: u8, tolerated_disk_losses: usize, offline_disk_count: usize| {
-            let status = wait_until(&cluster, state, |status| {
-                status["health"]["state"] == state
+        |expected_state: &str,
+         expected_health_metric: u8,
+         tolerated_disk_losses: usize,
+         offline_disk_count: usize| {
+            let status = wait_for_status(&cluster, expected_state, |status| {
+                status["health"]["state"] == expected_state
                     && status["disks_that_may_be_lost"] == tolerated_disk_losses
                     && status["disks_out"].as_array().map(Vec::len) == Some(offline_disk_count)
             });
             wait_for_output_containing(
                 &[
-                    &format!("health: {state}: "),
+                    &format!("health: {expected_state}: "),
                     &format!("\ndisks out: {offline_disk_count}; "),
                 ],
                 || run_tenfour(&["status"]),
@@ -116,7 +119,7 @@ fn unmounted_disk_is_reported_before_and_after_rebuild() {
                 || run_tenfour(&["status", "--check-disks", "1"]),
             );
             let expected_metrics = [
-                format!("tenfour_health_state {health_gauge}.0"),
+                format!("tenfour_health_state {expected_health_metric}.0"),
                 format!("tenfour_disks_that_may_be_lost {tolerated_disk_losses}.0"),
             ];
             wait_for_output_containing(&[&expected_metrics[0], &expected_metrics[1]], || {
@@ -140,7 +143,8 @@ fn unmounted_disk_is_reported_before_and_after_rebuild() {
     // Mark the disk as lost now, instead of waiting ten minutes for the node to do so.
     block_on(async {
         let metadata = connect(
-            &cluster_section_of(&cluster.dir).expect("failed to read the cluster's configuration"),
+            &read_local_cluster_section(&cluster.dir)
+                .expect("failed to read the cluster's configuration"),
         )
         .await
         .expect("failed to connect to the metadata service");
@@ -151,7 +155,7 @@ fn unmounted_disk_is_reported_before_and_after_rebuild() {
             .expect("the metadata service should respond")
             .expect("the disk should be marked as lost");
     });
-    wait_until(
+    wait_for_status(
         &cluster,
         "the lost disk's shards are rebuilt",
         is_fully_redundant,

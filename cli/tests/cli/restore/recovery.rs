@@ -1,9 +1,9 @@
 //! Tests the recovery of clusters whose membership has changed since their configuration files were
 //! written, and the readiness of restarted processes.
 
-use super::{Hosts, object_body, output_text};
+use super::{ThreeHostCluster, object_body, output_text};
 use crate::common::{
-    ChildGuard, TestCluster, TestDirectory, block_on, eventually, http_get, tenfour_binary,
+    ChildGuard, TestCluster, TestDirectory, block_on, http_get, retry_until_success, tenfour_binary,
 };
 use std::fs;
 use std::net::TcpStream;
@@ -15,7 +15,7 @@ use tenfour_client::S3;
 use tenfour_node::store::read_topology_in;
 use tenfour_types::ClusterId;
 
-const CLUSTER: ClusterId = ClusterId([0x7d; 16]);
+const CLUSTER_ID: ClusterId = ClusterId([0x7d; 16]);
 /// `timeout_scale` of all processes.
 const TIMEOUT_SCALE: &str = "1.0";
 
@@ -30,7 +30,7 @@ fn wait_until(description: &str, condition: impl Fn() -> bool) {
     }
 }
 
-fn ready_address(role: &str, host: u32) -> String {
+fn readiness_probe_address(role: &str, host: u32) -> String {
     format!(
         "127.79.0.{host}:{}",
         if role == "meta" { 9102 } else { 9202 }
@@ -39,7 +39,7 @@ fn ready_address(role: &str, host: u32) -> String {
 
 /// Returns the HTTP status of `/-/ready`, or `None` if the process is not listening.
 fn readiness_status(role: &str, host: u32) -> Option<u16> {
-    let address = ready_address(role, host);
+    let address = readiness_probe_address(role, host);
     TcpStream::connect(&address).ok()?;
     http_get(&address, "/-/ready")
         .split(' ')
@@ -54,7 +54,7 @@ fn wait_until_ready(role: &str, host: u32) {
     });
 }
 
-impl Hosts {
+impl ThreeHostCluster {
     /// Returns a host's configuration directory. Hosts 1 to 3 share the original one. Each host
     /// that joined later has its own directory.
     fn config_dir(&self, host: u32) -> PathBuf {
@@ -73,7 +73,7 @@ impl Hosts {
             .stdin(Stdio::null());
         command.env(
             format!("TENFOUR__{}__READY_LISTEN", role.to_uppercase()),
-            ready_address(role, host),
+            readiness_probe_address(role, host),
         );
         command.env("TENFOUR__META__REPLACE_LOST", "true");
         self.spawn(command, role, host, TIMEOUT_SCALE)
@@ -88,7 +88,7 @@ impl Hosts {
         processes
     }
 
-    fn join(&self, host: u32, options: &[&str]) -> Output {
+    fn run_join_command(&self, host: u32, options: &[&str]) -> Output {
         let token_output = self
             .command(&["admin", "token", "create", "--roles", "meta,node"])
             .output()
@@ -123,7 +123,7 @@ impl Hosts {
 
     /// Creates the placement groups, starts a gateway and creates the bucket `kept`. Returns the
     /// gateway and a client for that bucket.
-    fn start_serving(&self) -> (ChildGuard, S3) {
+    fn start_gateway_with_bucket(&self) -> (ChildGuard, S3) {
         self.run_admin_expecting_success(&["lay-groups"]);
         let gateway = self.start("gateway", 3, TIMEOUT_SCALE);
         self.wait_for("gateway", 3, "tenfour: ready");
@@ -135,18 +135,18 @@ impl Hosts {
             "a-secret-of-root",
         )
         .expect("a client");
-        block_on(eventually(async || client.create_bucket().await));
+        block_on(retry_until_success(async || client.create_bucket().await));
         (gateway, client)
     }
 }
 
 #[test]
 fn restore_discovers_hosts_missing_from_config_file() {
-    let hosts = Hosts::new();
+    let hosts = ThreeHostCluster::new();
     let root_dir = hosts.test_dir.path();
     let mut replicas = hosts.start_and_wait_until_ready("meta", &[1, 2, 3]);
     for host in [4, 5] {
-        let join_output = hosts.join(
+        let join_output = hosts.run_join_command(
             host,
             &[
                 "--disks",
@@ -166,12 +166,12 @@ fn restore_discovers_hosts_missing_from_config_file() {
     wait_until(
         "the topology saved on the first disk lists all five nodes",
         || {
-            read_topology_in(&first_disk_dir, CLUSTER)
+            read_topology_in(&first_disk_dir, CLUSTER_ID)
                 .is_some_and(|topology| topology.nodes.len() == 5)
         },
     );
     drop(replicas.remove(1));
-    let join_output = hosts.join(6, &["--replace", "host-2"]);
+    let join_output = hosts.run_join_command(6, &["--replace", "host-2"]);
     assert!(
         join_output.status.success(),
         "{}",
@@ -180,10 +180,12 @@ fn restore_discovers_hosts_missing_from_config_file() {
     // Because `replace_lost` is set, the replica on host 6 starts under the next free replica id,
     // 7, which appears in no configuration file.
     replicas.extend(hosts.start_and_wait_until_ready("meta", &[6]));
-    let (gateway, client) = hosts.start_serving();
-    block_on(eventually(async || client.put("old", object_body(3)).await));
+    let (gateway, client) = hosts.start_gateway_with_bucket();
+    block_on(retry_until_success(async || {
+        client.put("old", object_body(3)).await
+    }));
     hosts.run_admin_expecting_success(&["backup-metadata"]);
-    let disks: Vec<PathBuf> = (1..=5)
+    let disk_dirs: Vec<PathBuf> = (1..=5)
         .map(|host| {
             if host <= 3 {
                 root_dir.join(host.to_string())
@@ -194,7 +196,9 @@ fn restore_discovers_hosts_missing_from_config_file() {
         .flat_map(|parent| ["disk-1", "disk-2"].map(|disk| parent.join(disk)))
         .collect();
     wait_until("the topology saved on every disk lists replica 7", || {
-        let mut topologies = disks.iter().map(|disk| read_topology_in(disk, CLUSTER));
+        let mut topologies = disk_dirs
+            .iter()
+            .map(|disk| read_topology_in(disk, CLUSTER_ID));
         topologies.all(|topology| {
             topology.is_some_and(|topology| {
                 topology.nodes.len() == 5 && topology.replicas.keys().eq(&[1, 3, 7])
@@ -212,7 +216,7 @@ fn restore_discovers_hosts_missing_from_config_file() {
     fs::remove_file(root_dir.join("metadata-replicas"))
         .expect("failed to remove the cached replica list");
     let (disk_paths, output_dir) = (
-        disks
+        disk_dirs
             .iter()
             .map(|disk| disk.display().to_string())
             .collect::<Vec<_>>(),
@@ -283,19 +287,21 @@ fn restore_discovers_hosts_missing_from_config_file() {
     let _gateway = hosts.start("gateway", 3, TIMEOUT_SCALE);
     hosts.wait_for("gateway", 3, "tenfour: ready");
     assert_eq!(
-        block_on(eventually(async || client.get_bytes("old", None).await)),
+        block_on(retry_until_success(async || client
+            .get_bytes("old", None)
+            .await)),
         object_body(3)
     );
 }
 
 #[test]
 fn join_rejects_unmounted_mount_points() {
-    let hosts = Hosts::new();
+    let hosts = ThreeHostCluster::new();
     let _replicas = hosts.start_and_wait_until_ready("meta", &[1, 2, 3]);
     let mount_dir = hosts.test_dir.path().join("mnt");
     fs::create_dir_all(mount_dir.join("disk-1")).expect("failed to create the mount point");
     let disk_pattern = format!("{}/disk-{{1...2}}/tenfour", mount_dir.display());
-    let failed_output = hosts.join(4, &["--disks", &disk_pattern]);
+    let failed_output = hosts.run_join_command(4, &["--disks", &disk_pattern]);
     assert!(
         !failed_output.status.success()
             && output_text(&failed_output).contains("no disk is mounted"),
@@ -309,7 +315,7 @@ fn join_rejects_unmounted_mount_points() {
         fs::create_dir_all(mount_dir.join(disk).join("tenfour"))
             .expect("failed to create the disk directory");
     }
-    let join_output = hosts.join(5, &["--disks", &disk_pattern]);
+    let join_output = hosts.run_join_command(5, &["--disks", &disk_pattern]);
     assert!(
         output_text(&join_output).contains("host-5 is host 4 of"),
         "the rejected host should not have used up an id: {}",
@@ -318,10 +324,10 @@ fn join_rejects_unmounted_mount_points() {
 }
 
 #[test]
-fn restarted_processes_are_ready_only_when_caught_up() {
-    let hosts = Hosts::new();
+fn restarted_processes_report_ready_only_when_caught_up() {
+    let hosts = ThreeHostCluster::new();
     let mut replicas = hosts.start_and_wait_until_ready("meta", &[1, 2, 3]);
-    let join_output = hosts.join(
+    let join_output = hosts.run_join_command(
         4,
         &[
             "--disks",
@@ -334,11 +340,11 @@ fn restarted_processes_are_ready_only_when_caught_up() {
         output_text(&join_output)
     );
     let mut nodes = hosts.start_and_wait_until_ready("node", &[1, 2, 3, 4]);
-    let (_gateway, client) = hosts.start_serving();
+    let (_gateway, client) = hosts.start_gateway_with_bucket();
 
     drop((nodes.pop(), replicas.pop()));
     for number in 6..12 {
-        block_on(eventually(async || {
+        block_on(retry_until_success(async || {
             client.put(&number.to_string(), object_body(number)).await
         }));
     }
@@ -349,7 +355,7 @@ fn restarted_processes_are_ready_only_when_caught_up() {
     drop((nodes.remove(0), replicas.remove(0)));
     for number in 6..12 {
         assert_eq!(
-            block_on(eventually(async || client
+            block_on(retry_until_success(async || client
                 .get_bytes(&number.to_string(), None)
                 .await)),
             object_body(number)
@@ -371,8 +377,8 @@ fn cluster_starts_and_decrypts_after_its_directory_is_moved() {
     let cluster = TestCluster::start(&first_dir, 1, &["--nodes", "1", "--encrypt"]);
     let client = cluster.client(0, "kept");
     block_on(async {
-        eventually(async || client.create_bucket().await).await;
-        eventually(async || client.put("secret", object_body(2)).await).await;
+        retry_until_success(async || client.create_bucket().await).await;
+        retry_until_success(async || client.put("secret", object_body(2)).await).await;
     });
     cluster.stop();
     fs::rename(
@@ -391,7 +397,9 @@ fn cluster_starts_and_decrypts_after_its_directory_is_moved() {
     let cluster = TestCluster::start(&second_dir, 1, &[]);
     let client = cluster.client(0, "kept");
     assert_eq!(
-        block_on(eventually(async || client.get_bytes("secret", None).await)),
+        block_on(retry_until_success(async || client
+            .get_bytes("secret", None)
+            .await)),
         object_body(2)
     );
 }

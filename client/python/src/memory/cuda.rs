@@ -143,14 +143,15 @@ impl CudaArray {
             ));
         }
         let dimension_count = usize::try_from(tensor.dimension_count).unwrap_or(0);
-        let read_array = |array: *const i64| {
+        let read_per_dimension_values = |array: *const i64| {
             // SAFETY: the array has one element per dimension.
             (0..dimension_count)
                 .map(|index| unsafe { *array.add(index) })
                 .collect::<Vec<i64>>()
         };
-        let shape = read_array(tensor.shape);
-        let strides = (!tensor.strides.is_null()).then(|| read_array(tensor.strides));
+        let shape = read_per_dimension_values(tensor.shape);
+        let strides =
+            (!tensor.strides.is_null()).then(|| read_per_dimension_values(tensor.strides));
         let element_bits = usize::from(tensor.bits) * usize::from(tensor.lanes);
         Ok(Some(Self {
             address: tensor.data + tensor.byte_offset,

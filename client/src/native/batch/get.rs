@@ -1,6 +1,8 @@
 //! Reads a batch: with one request where possible, and otherwise with one request per item.
 
-use super::{GetItem, GotItem, GotMany, Outage, SINGLE_REQUESTS_MAX, check_item_count};
+use super::{
+    GetItem, GotItem, GotMany, INDIVIDUAL_REQUESTS_IN_FLIGHT_MAX, OutageLatch, check_item_count,
+};
 use crate::native::config::GetOptions;
 use crate::native::error::{Error, Failure, unexpected_response};
 use crate::native::link::{Event, GRANT_BYTES_MAX, GRANT_TTL, Link, RequestGrants, UnsentRequest};
@@ -136,24 +138,24 @@ impl BatchReader<'_> {
     /// Requests the items as a batch, and repeats the request for the items that failed with a
     /// retryable error.
     async fn read_as_batch(&mut self) -> Result<(), Error> {
-        let mut attempts = RetryState::new(self.client, RetrySafety::ReadOnly);
+        let mut retry_state = RetryState::new(self.client, RetrySafety::ReadOnly);
         // A key that exceeds the maximum length might not fit in a batch message. Read such an item
         // with its own request, which reports the invalid key.
-        let (mut pending_indexes, invalid_key_indexes): (Vec<usize>, _) =
+        let (mut pending_indexes, overlong_key_indexes): (Vec<usize>, _) =
             (0..self.items.len()).partition(|index| self.items[*index].key.len() <= KEY_BYTES_MAX);
-        self.individual_indexes = invalid_key_indexes;
-        let mut has_results = false;
+        self.individual_indexes = overlong_key_indexes;
+        let mut has_item_results = false;
         while !pending_indexes.is_empty() {
             let failure = match self.attempt_batch(&mut pending_indexes).await {
                 Ok(None) => break,
                 Ok(Some(item_failure)) => {
-                    has_results = true;
+                    has_item_results = true;
                     item_failure
                 }
                 Err(failure) => failure,
             };
-            if let Err(error) = attempts.wait_for_retry(failure).await {
-                return if has_results { Ok(()) } else { Err(error) };
+            if let Err(error) = retry_state.wait_for_retry(failure).await {
+                return if has_item_results { Ok(()) } else { Err(error) };
             }
         }
         Ok(())
@@ -168,7 +170,7 @@ impl BatchReader<'_> {
     ) -> Result<Option<Failure>, Failure> {
         let response = match self.client.route().await? {
             Route::Rdma(link) if self.client.supports_batches(&link).await? => self
-                .request(&link, pending_indexes)
+                .send_get_many(&link, pending_indexes)
                 .await?
                 .map(|results| (link, results)),
             _ => None,
@@ -187,7 +189,8 @@ impl BatchReader<'_> {
             let result = match result {
                 Ok(response) => {
                     let offset = start.saturating_add(offset_or_size as usize);
-                    self.verify(&link, index, offset, response).await
+                    self.verify_and_compact(&link, index, offset, response)
+                        .await
                 }
                 Err(rejection) if rejection.code == BUFFER_TOO_SMALL => {
                     oversized_items.push((index, offset_or_size));
@@ -203,7 +206,7 @@ impl BatchReader<'_> {
                 failure.error
             });
         }
-        let (is_caller_memory, bytes) = (self.is_caller_memory(), self.filled_bytes - start);
+        let (is_caller_memory, bytes) = (self.buffer_is_caller_memory(), self.filled_bytes - start);
         self.client
             .record_transfer(is_caller_memory, &self.output.served, bytes);
         for (index, bytes) in oversized_items {
@@ -219,13 +222,13 @@ impl BatchReader<'_> {
         Ok(retryable_failure)
     }
 
-    fn is_caller_memory(&self) -> bool {
+    fn buffer_is_caller_memory(&self) -> bool {
         self.buffer.as_ref().is_some_and(Buffer::is_host)
     }
 
     /// Sends one `GetMany` request, whose destination is the unfilled part of the buffer. Returns
     /// `None` if the RDMA device cannot register the buffer.
-    async fn request(
+    async fn send_get_many(
         &mut self,
         link: &Arc<Link>,
         indexes: &[usize],
@@ -239,7 +242,7 @@ impl BatchReader<'_> {
             Err(rejection) => {
                 self.buffer = Some(rejection.buffer);
                 return match rejection.error {
-                    GrantError::NoResources if self.is_caller_memory() => Ok(None),
+                    GrantError::NoResources if self.buffer_is_caller_memory() => Ok(None),
                     error => Err(error.into()),
                 };
             }
@@ -304,7 +307,7 @@ impl BatchReader<'_> {
     /// Verifies the data that the gateway wrote at `offset` for an item, and records the item. If
     /// earlier items failed and left a gap, moves the data down to close it, so that their retries
     /// have contiguous free space.
-    async fn verify(
+    async fn verify_and_compact(
         &mut self,
         link: &Link,
         index: usize,
@@ -355,7 +358,7 @@ impl BatchReader<'_> {
     async fn read_individually(&mut self) -> Result<(), Error> {
         let (client, bucket, items) = (self.client, self.bucket, self.items);
         let (outage, guessed_bytes) = (
-            &Outage::default(),
+            &OutageLatch::default(),
             GUESSED_ITEM_BYTES.min(self.free_bytes()),
         );
         let start_read = |index: usize| async move {
@@ -364,11 +367,11 @@ impl BatchReader<'_> {
                 &items[index],
                 (guessed_bytes, guessed_bytes),
             ));
-            (index, outage.run(read).await)
+            (index, outage.run_unless_tripped(read).await)
         };
         let mut reads = futures::stream::iter(std::mem::take(&mut self.individual_indexes))
             .map(start_read)
-            .buffered(SINGLE_REQUESTS_MAX);
+            .buffered(INDIVIDUAL_REQUESTS_IN_FLIGHT_MAX);
         while let Some((index, mut result)) = reads.next().await {
             let free_bytes = self.free_bytes();
             if let Ok(Err(bytes)) = result
@@ -376,14 +379,14 @@ impl BatchReader<'_> {
             {
                 let read =
                     client.get_single_item(bucket, &items[index], (bytes as usize, free_bytes));
-                result = outage.run(Box::pin(read)).await;
+                result = outage.run_unless_tripped(Box::pin(read)).await;
             }
             match result {
                 Ok(Ok((data, got))) if got.bytes <= free_bytes => {
                     let (offset, buffer) = (self.filled_bytes, self.buffer.as_mut());
                     buffer.ok_or(Error::Broken)?[offset..offset + got.bytes]
                         .copy_from_slice(&data[..got.bytes]);
-                    if self.is_caller_memory() {
+                    if self.buffer_is_caller_memory() {
                         client.inner.record_copy(got.bytes);
                     }
                     self.output.served = got.served.clone();

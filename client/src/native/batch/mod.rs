@@ -15,13 +15,13 @@ use super::objects::object_request;
 use super::results::Served;
 use std::sync::{Arc, OnceLock};
 use tenfour_rdma::Frozen;
-use tenfour_types::native::batch::PROBE_RESOURCE;
+use tenfour_types::native::batch::PROBE_BUCKET_NAME;
 use tenfour_types::native::{ObjectInfo, Operation, Range, Read, Response};
 
 pub use tenfour_types::native::batch::{BATCH_ITEMS_MAX, BUFFER_TOO_SMALL};
 
 /// Maximum number of requests in flight when a batch's items are sent individually.
-const SINGLE_REQUESTS_MAX: usize = 16;
+const INDIVIDUAL_REQUESTS_IN_FLIGHT_MAX: usize = 16;
 
 /// An object, or a range of one, for [`Client::get_many`].
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -126,7 +126,7 @@ impl Client {
     /// gateway, and the result is cached with the connection.
     pub(super) async fn supports_batches(&self, link: &Arc<Link>) -> Result<bool, Failure> {
         let probe = || async {
-            let request = object_request(PROBE_RESOURCE, "", Operation::Head(Read::default()));
+            let request = object_request(PROBE_BUCKET_NAME, "", Operation::Head(Read::default()));
             match self.send_simple_request(link, request, false).await {
                 Ok((Response::BatchDone, _)) => Ok(true),
                 Ok(_) => Err(unexpected_response()),
@@ -142,10 +142,13 @@ impl Client {
 /// of the batch that have not started then fail immediately with that error, instead of each
 /// waiting for its own retry timeout.
 #[derive(Default)]
-struct Outage(OnceLock<Error>);
+struct OutageLatch(OnceLock<Error>);
 
-impl Outage {
-    async fn run<T>(&self, request: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+impl OutageLatch {
+    async fn run_unless_tripped<T>(
+        &self,
+        request: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
         if let Some(error) = self.0.get() {
             return Err(error.clone());
         }

@@ -1,7 +1,7 @@
 //! Stores a batch. Small objects are sent together. Large objects and all retries are sent as
 //! single PUTs.
 
-use super::{Outage, PutItem, SINGLE_REQUESTS_MAX, check_item_count};
+use super::{INDIVIDUAL_REQUESTS_IN_FLIGHT_MAX, OutageLatch, PutItem, check_item_count};
 use crate::native::config::PutDestination;
 use crate::native::error::{Error, Failure, unexpected_response};
 use crate::native::link::{Event, Link, RequestGrants};
@@ -28,7 +28,7 @@ const BATCHED_OBJECT_BYTES_MAX: usize = 256 << 10;
 /// one message's capacity.
 const REQUEST_ITEM_BYTES_MAX: usize = (ITEM_MESSAGES_MAX / 2 - 1) * ITEM_BYTES_PER_MESSAGE_MAX;
 /// Maximum number of `PutMany` requests in flight for one call.
-const REQUESTS_MAX: usize = 4;
+const PUT_MANY_IN_FLIGHT_MAX: usize = 4;
 
 type AttemptResult = Result<Stored, Failure>;
 
@@ -38,7 +38,7 @@ struct RequestItems {
     indexes: Vec<usize>,
     items: Vec<WriteItem>,
     body_bytes: usize,
-    item_bytes: usize,
+    descriptor_bytes: usize,
 }
 
 impl Client {
@@ -60,22 +60,22 @@ impl Client {
                 _ => None,
             })
         };
-        let mut attempts = RetryState::new(self, RetrySafety::ReadOnly);
+        let mut retry_state = RetryState::new(self, RetrySafety::ReadOnly);
         let mut batch_results: Vec<Option<AttemptResult>> = vec![None; items.len()];
-        if let Some(link) = self.with_retries(&mut attempts, find_batch_link).await? {
+        if let Some(link) = self.with_retries(&mut retry_state, find_batch_link).await? {
             let link = &link;
             let requests = plan_requests(link, bucket, items).await;
             let send = |request: RequestItems| self.put_as_batch(link, bucket, items, request);
             let mut responses = futures::stream::iter(requests)
                 .map(send)
-                .buffer_unordered(REQUESTS_MAX);
+                .buffer_unordered(PUT_MANY_IN_FLIGHT_MAX);
             while let Some(results) = responses.next().await {
                 for (index, result) in results {
                     batch_results[index] = Some(result);
                 }
             }
         }
-        let outage = &Outage::default();
+        let outage = &OutageLatch::default();
         let finish_item = |(index, batch_result): (usize, Option<AttemptResult>)| async move {
             let result = match batch_result.transpose() {
                 Ok(Some(stored)) => Ok(stored),
@@ -90,7 +90,7 @@ impl Client {
         let mut results = vec![Err(Error::Broken); items.len()];
         let mut puts = futures::stream::iter(batch_results.into_iter().enumerate())
             .map(finish_item)
-            .buffer_unordered(SINGLE_REQUESTS_MAX);
+            .buffer_unordered(INDIVIDUAL_REQUESTS_IN_FLIGHT_MAX);
         while let Some((index, result)) = puts.next().await {
             results[index] = result;
         }
@@ -104,16 +104,16 @@ impl Client {
         bucket: &str,
         item: &PutItem,
         batch_failure: Option<Failure>,
-        outage: &Outage,
+        outage: &OutageLatch,
     ) -> Result<Stored, Error> {
-        let mut attempts = self.new_put_retry_state(&item.options);
+        let mut retry_state = self.new_put_retry_state(&item.options);
         let mut may_have_applied = false;
         if let Some(failure) = batch_failure {
             may_have_applied = failure.may_have_applied;
-            attempts.wait_for_retry(failure).await?;
+            retry_state.wait_for_retry(failure).await?;
         }
-        let put = self.put(&mut attempts, item.call(bucket), &item.body);
-        match outage.run(put).await {
+        let put = self.put(&mut retry_state, item.call(bucket), &item.body);
+        match outage.run_unless_tripped(put).await {
             Ok((stored, _)) => Ok(stored),
             Err(_) if may_have_applied => Err(Error::OutcomeUnknown),
             Err(error) => Err(error),
@@ -218,7 +218,7 @@ impl Client {
 impl PutItem {
     fn call<'a>(&'a self, bucket: &'a str) -> PutCall<'a> {
         PutCall {
-            target: PutDestination::Object,
+            object_or_part: PutDestination::Object,
             bucket,
             key: &self.key,
             options: &self.options,
@@ -250,14 +250,14 @@ async fn plan_requests(link: &Link, bucket: &str, items: &[PutItem]) -> Vec<Requ
             continue;
         }
         if request.body_bytes + body_bytes > PUT_MANY_BYTES_MAX
-            || request.item_bytes + item_bytes > REQUEST_ITEM_BYTES_MAX
+            || request.descriptor_bytes + item_bytes > REQUEST_ITEM_BYTES_MAX
         {
             requests.push(std::mem::take(&mut request));
         }
         request.indexes.push(index);
         request.items.push(write_item);
         request.body_bytes += body_bytes;
-        request.item_bytes += item_bytes;
+        request.descriptor_bytes += item_bytes;
     }
     requests.extend((!request.items.is_empty()).then_some(request));
     requests

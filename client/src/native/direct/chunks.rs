@@ -27,7 +27,7 @@ pub(super) struct ChunkedBuffer {
     /// The chunks that are currently granted, keyed by their offset within `range`.
     granted_chunks: BTreeMap<u64, GrantedChunk>,
     verified_bytes: usize,
-    verified_end: u64,
+    highest_verified_offset: u64,
 }
 
 impl ChunkedBuffer {
@@ -37,7 +37,7 @@ impl ChunkedBuffer {
             range,
             granted_chunks: BTreeMap::new(),
             verified_bytes: 0,
-            verified_end: 0,
+            highest_verified_offset: 0,
         }
     }
 
@@ -52,7 +52,9 @@ impl ChunkedBuffer {
     ) -> Result<ChunkGrant, Failure> {
         let mut part = match self.granted_chunks.remove(&chunk.offset) {
             Some(granted_chunk) => granted_chunk.grant.seal().await.into_buffer(),
-            None => self.take_part(chunk).ok_or_else(unexpected_response)?,
+            None => self
+                .take_buffer_for_chunk(chunk)
+                .ok_or_else(unexpected_response)?,
         };
         let whole_part = 0..part.len();
         if let Some(node_link) = chunk.node.and_then(|node| nodes.get(node)) {
@@ -78,7 +80,7 @@ impl ChunkedBuffer {
         Ok(ChunkGrant::Gateway(remote))
     }
 
-    fn take_part(&mut self, chunk: Chunk) -> Option<Buffer> {
+    fn take_buffer_for_chunk(&mut self, chunk: Chunk) -> Option<Buffer> {
         let offset = usize::try_from(chunk.offset).ok()?;
         let start = self.range.start.checked_add(offset)?;
         let end = start.checked_add(chunk.bytes as usize)?;
@@ -105,15 +107,15 @@ impl ChunkedBuffer {
             }
             offset += data.len() as u64;
             self.verified_bytes += data.len();
-            self.verified_end = self.verified_end.max(offset);
+            self.highest_verified_offset = self.highest_verified_offset.max(offset);
         }
         Ok(())
     }
 
     /// Returns the length of the verified data, or `None` unless that data is contiguous from
     /// offset 0.
-    pub(super) fn verified_prefix(&self) -> Option<usize> {
-        (self.verified_bytes as u64 == self.verified_end).then_some(self.verified_bytes)
+    pub(super) fn verified_prefix_len(&self) -> Option<usize> {
+        (self.verified_bytes as u64 == self.highest_verified_offset).then_some(self.verified_bytes)
     }
 
     /// Starts revoking the nodes' grants by dropping them. The gateway's grants stay valid, because

@@ -73,8 +73,8 @@ pub(super) async fn read(
             return (grants.into_buffer().await, Err(failure));
         }
     };
-    let nodes = link.core.nodes.as_ref();
-    let nodes = nodes.filter(|nodes| nodes.should_request(range.len()));
+    let nodes = link.core.node_links.as_ref();
+    let nodes = nodes.filter(|nodes| nodes.should_request_direct_read(range.len()));
     let message = match nodes {
         Some(_) => ToGateway::DirectRequest {
             id: call.id,
@@ -88,7 +88,7 @@ pub(super) async fn read(
     }
     let Some(nodes) = nodes else {
         let reply = call.wait_for_reply(response_timeout).await;
-        return finish(link, reply, None).await;
+        return finish_read(link, reply, None).await;
     };
     let direct_read = DirectRead {
         call,
@@ -109,19 +109,19 @@ pub(super) async fn read(
         .0
         .take()
         .map_or((None, None), |read| (read.buffer, read.failure));
-    let (buffer, result) = finish(link, reply, chunked_buffer).await;
+    let (buffer, result) = finish_read(link, reply, chunked_buffer).await;
     (buffer, failure.map_or(result, Err))
 }
 
 /// Revokes a finished read's grants, and returns its buffer and result.
-async fn finish(
+async fn finish_read(
     link: &Link,
     reply: Result<Reply, RequestGrants>,
     chunked_buffer: Option<ChunkedBuffer>,
 ) -> (Option<Buffer>, Result<ReadResponse, Failure>) {
     let verified_bytes = chunked_buffer
         .as_ref()
-        .map(|buffer| buffer.verified_prefix().unwrap_or(0));
+        .map(|buffer| buffer.verified_prefix_len().unwrap_or(0));
     let (grants, result) = match reply {
         Ok(reply) => {
             let served = Served {

@@ -5,7 +5,7 @@ use crate::native::error::{Error, Failure, unexpected_response};
 use crate::native::link::{Event, Link, RequestGrants};
 use crate::native::objects::object_request;
 use crate::native::retry::{RetrySafety, RetryState};
-use crate::native::versions::{is_unsupported_by_gateway, translate_unsupported_error};
+use crate::native::versions::{is_selector_unsupported_error, translate_unsupported_error};
 use crate::native::{Client, GetOptions, Route};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,7 +24,7 @@ pub(super) enum Binding {
     Pinned(SessionPin),
     Unpinned {
         /// The bucket, with a version selector if the object was opened by version id.
-        resource: String,
+        bucket_with_selector: String,
         /// Whether the object was opened over HTTP, rather than over RDMA on a gateway that is too
         /// old to support handles.
         is_http: bool,
@@ -35,7 +35,7 @@ pub(super) enum Binding {
 /// gateway's handle in the background.
 pub(super) struct SessionPin {
     pub(super) link: Arc<Link>,
-    pub(super) id: u64,
+    pub(super) handle_id: u64,
     /// The bucket name, followed by the version selector that names this handle.
     resource: String,
     key: String,
@@ -81,7 +81,7 @@ impl Binding {
                     let pin = SessionPin::open(client.clone(), link.clone(), request);
                     match tokio::spawn(pin).await.map_err(|_| Error::Broken)? {
                         Err(failure)
-                            if is_unsupported_by_gateway(&open_resource, &failure.error) => {}
+                            if is_selector_unsupported_error(&open_resource, &failure.error) => {}
                         result => return result.map(|(pin, object)| (Self::Pinned(pin), object)),
                     }
                     let head = client.head_over_rdma(&link, resource, key, options);
@@ -89,7 +89,13 @@ impl Binding {
                 }
             };
             let resource = resource.to_owned();
-            Ok((Self::Unpinned { resource, is_http }, head.object))
+            Ok((
+                Self::Unpinned {
+                    bucket_with_selector: resource,
+                    is_http,
+                },
+                head.object,
+            ))
         };
         let mut attempts = RetryState::new(client, RetrySafety::ReadOnly);
         let result = client.with_retries(&mut attempts, attempt_once).await;
@@ -100,7 +106,11 @@ impl Binding {
     /// version.
     pub(super) fn resource(&self) -> &str {
         match self {
-            Self::Pinned(SessionPin { resource, .. }) | Self::Unpinned { resource, .. } => resource,
+            Self::Pinned(SessionPin { resource, .. })
+            | Self::Unpinned {
+                bucket_with_selector: resource,
+                ..
+            } => resource,
         }
     }
 
@@ -146,8 +156,8 @@ impl SessionPin {
             return Ok(None);
         };
         // A key that exceeds the maximum length might not fit in a batch message.
-        let has_invalid_key = keys.iter().any(|key| key.len() > KEY_BYTES_MAX);
-        if has_invalid_key || !client.supports_batches(&link).await? {
+        let has_overlong_key = keys.iter().any(|key| key.len() > KEY_BYTES_MAX);
+        if has_overlong_key || !client.supports_batches(&link).await? {
             return Ok(None);
         }
         let operation = Operation::GetMany {
@@ -202,7 +212,7 @@ impl SessionPin {
         let resource = VersionSelector::Handle(handle).append_to(bucket);
         let pin = Self {
             link,
-            id: handle,
+            handle_id: handle,
             resource,
             key,
             is_closed: AtomicBool::new(false),
@@ -240,7 +250,7 @@ impl SessionPin {
         if self.is_closed.swap(true, Ordering::Relaxed) {
             return None;
         }
-        self.link.core.state().loaded_copies.remove(&self.id);
+        self.link.core.state().loaded_copies.remove(&self.handle_id);
         let response = self.send(HandleOperation::Close, self.close_timeout);
         Some(self.runtime.spawn(async move {
             if let Err(Failure { error, .. }) = response.await {

@@ -7,15 +7,15 @@ use super::binding::SessionPin;
 use super::{OpenOptions, permanent_error};
 use crate::native::Client;
 use crate::native::error::{Error, unexpected_response};
-use crate::native::link::{CopyGuard, Link, LinkCore};
+use crate::native::link::{Link, LinkCore, LoadedCopyGuard};
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tenfour_rdma::{Connection, Provider, Remote};
-use tenfour_types::native::block_table::{BlockTable, TableKind};
-use tenfour_types::native::handles::{CopyAccess, GRANT_BYTES, ONE_SIDED_UNAVAILABLE};
+use tenfour_types::native::block_table::{BlockChecksumKind, BlockChecksumTable};
+use tenfour_types::native::handles::{BYTES_PER_READ_GRANT, CopyAccess, ONE_SIDED_UNAVAILABLE};
 use tenfour_types::native::{HandleOperation, Response};
 use tokio::sync::oneshot;
 
@@ -27,8 +27,8 @@ const READS_IN_FLIGHT_MAX: usize = 4;
 const COPY_CHUNK_BYTES: usize = 32 << 10;
 
 pub(super) struct LoadedCopy {
-    table: BlockTable<Bytes>,
-    source: Source,
+    table: BlockChecksumTable<Bytes>,
+    access_path: Source,
     is_withdrawn: Arc<AtomicBool>,
 }
 
@@ -66,11 +66,11 @@ impl LoadedCopy {
             if state.is_dead || pin.is_closed.load(Ordering::Relaxed) {
                 return Err(Error::Broken);
             }
-            let guard = CopyGuard {
+            let guard = LoadedCopyGuard {
                 is_withdrawn: is_withdrawn.clone(),
                 _unmap_signal: unmap_signal,
             };
-            state.loaded_copies.insert(pin.id, guard);
+            state.loaded_copies.insert(pin.handle_id, guard);
         }
         let timeout = client.response_timeout(size as usize);
         let response = pin.send(HandleOperation::Load, timeout).await?;
@@ -82,7 +82,7 @@ impl LoadedCopy {
             CopyAccess::Mapped { token, bytes } => {
                 let mapping = connection.map_export(token, bytes as usize).await;
                 let mut data = mapping.map_err(unavailable_error)?;
-                if kind != TableKind::Crc64 || data.len() < size + table_bytes {
+                if kind != BlockChecksumKind::Crc64 || data.len() < size + table_bytes {
                     return Err(unexpected_response().into());
                 }
                 let entries = data.split_off(size).slice(..table_bytes);
@@ -94,7 +94,7 @@ impl LoadedCopy {
                 table_digest,
             } => {
                 let mut entries = Vec::with_capacity(table_bytes);
-                read_grants(
+                rdma_read_granted_range(
                     (connection, &*is_withdrawn),
                     &table,
                     0..table_bytes,
@@ -111,19 +111,19 @@ impl LoadedCopy {
             }
         };
         Ok(Self {
-            table: BlockTable {
+            table: BlockChecksumTable {
                 kind,
                 seed,
                 size,
                 entries,
             },
-            source,
+            access_path: source,
             is_withdrawn,
         })
     }
 
     pub(super) fn is_mapped(&self) -> bool {
-        matches!(self.source, Source::Mapped(_))
+        matches!(self.access_path, Source::Mapped(_))
     }
 
     pub(super) fn is_withdrawn(&self) -> bool {
@@ -131,13 +131,13 @@ impl LoadedCopy {
     }
 
     fn mapping(&self) -> Option<&Bytes> {
-        match &self.source {
+        match &self.access_path {
             Source::Mapped(data) => Some(data),
             Source::Granted(..) => None,
         }
     }
 
-    fn withdraw_if_invalid(&self, is_valid: bool) -> bool {
+    fn stop_using_if_invalid(&self, is_valid: bool) -> bool {
         if !is_valid {
             self.is_withdrawn.store(true, Ordering::Release);
         }
@@ -149,7 +149,7 @@ impl LoadedCopy {
     pub(super) fn copy_mapped(&self, offset: u64, destination: &mut [u8]) -> Option<bool> {
         let data = self.mapping()?;
         let range = offset as usize..offset as usize + destination.len();
-        let blocks = self.table.covering_blocks(range.clone());
+        let blocks = self.table.align_to_blocks(range.clone());
         let mut check = self.table.start_crc_check(blocks.clone())?;
         check.update(&data[blocks.start..range.start]);
         let source_chunks = data[range.clone()].chunks(COPY_CHUNK_BYTES);
@@ -158,7 +158,7 @@ impl LoadedCopy {
             check.update(chunk);
         }
         check.update(&data[range.end..blocks.end]);
-        Some(self.withdraw_if_invalid(check.matches()))
+        Some(self.stop_using_if_invalid(check.matches()))
     }
 
     /// Returns `range` of the mapping, and whether it matches its checksums. The range must lie
@@ -166,19 +166,19 @@ impl LoadedCopy {
     pub(super) fn view(&self, range: Range<u64>) -> Option<(Bytes, bool)> {
         let data = self.mapping()?;
         let range = range.start as usize..range.end as usize;
-        let blocks = self.table.covering_blocks(range.clone());
+        let blocks = self.table.align_to_blocks(range.clone());
         let is_valid = self.table.verify(blocks.start, &data[blocks]);
-        Some((data.slice(range), self.withdraw_if_invalid(is_valid)))
+        Some((data.slice(range), self.stop_using_if_invalid(is_valid)))
     }
 
     /// Reads from `offset` into `destination` with RDMA READs. The range must lie within the
     /// object. Returns whether the data matches its checksums, or `None` if it could not be read.
     pub(super) async fn read_remote(&self, offset: u64, destination: &mut [u8]) -> Option<bool> {
-        let Source::Granted(link, grants) = &self.source else {
+        let Source::Granted(link, grants) = &self.access_path else {
             return None;
         };
         let range = offset as usize..offset as usize + destination.len();
-        let (blocks, mut is_valid) = (self.table.covering_blocks(range.clone()), true);
+        let (blocks, mut is_valid) = (self.table.align_to_blocks(range.clone()), true);
         let verify_and_copy = |position: usize, chunk: &[u8]| {
             is_valid &= self.table.verify(position, chunk);
             let start = position.max(range.start);
@@ -187,21 +187,21 @@ impl LoadedCopy {
                 .copy_from_slice(&chunk[start - position..end - position]);
         };
         let connection_and_withdrawn_flag = (&link.connection, &*self.is_withdrawn);
-        read_grants(
+        rdma_read_granted_range(
             connection_and_withdrawn_flag,
             grants,
             blocks,
             verify_and_copy,
         )
         .await?;
-        Some(self.withdraw_if_invalid(is_valid))
+        Some(self.stop_using_if_invalid(is_valid))
     }
 }
 
 /// Reads `range` of the memory that `grants` cover with RDMA READs, and passes each chunk with its
 /// offset to `consume`, in order. Posts no READ after the copy is withdrawn: the gateway is about
 /// to revoke the grants, and a rejected READ would break the connection.
-async fn read_grants(
+async fn rdma_read_granted_range(
     (connection, is_withdrawn): (&Connection, &AtomicBool),
     grants: &[Remote],
     range: Range<usize>,
@@ -211,9 +211,9 @@ async fn read_grants(
     let (mut position, mut reads) = (range.start, VecDeque::new());
     loop {
         while position < range.end && reads.len() < READS_IN_FLIGHT_MAX {
-            let offset_in_grant = position % GRANT_BYTES;
+            let offset_in_grant = position % BYTES_PER_READ_GRANT;
             let length = (range.end - position)
-                .min(GRANT_BYTES - offset_in_grant)
+                .min(BYTES_PER_READ_GRANT - offset_in_grant)
                 .min(READ_BYTES_MAX.min(pool.capacity_bytes()));
             // Waiting for memory while holding buffers could deadlock with other reads.
             let buffer = match pool.try_lease(length) {
@@ -224,7 +224,7 @@ async fn read_grants(
             if is_withdrawn.load(Ordering::Acquire) {
                 return None;
             }
-            let grant = grants.get(position / GRANT_BYTES)?;
+            let grant = grants.get(position / BYTES_PER_READ_GRANT)?;
             let source = grant.subrange(offset_in_grant as u32, length as u32)?;
             reads.push_back((position, connection.post_read(buffer, source).await.ok()?));
             position += length;

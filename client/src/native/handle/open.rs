@@ -61,10 +61,10 @@ impl Client {
                 binding: RwLock::new(Some(Arc::new(binding))),
                 reopen_lock: tokio::sync::Mutex::default(),
                 load_lock: tokio::sync::Mutex::default(),
-                wants_copy: AtomicBool::new(false),
-                copy: RwLock::default(),
+                load_requested: AtomicBool::new(false),
+                gateway_copy: RwLock::default(),
                 reload_at: RwLock::default(),
-                validation_failures: AtomicU64::new(0),
+                checksum_mismatches: AtomicU64::new(0),
             }),
         };
         if options.one_sided {
@@ -81,7 +81,7 @@ impl Client {
         keys: &[impl AsRef<str> + Sync],
         options: &OpenOptions,
     ) -> Vec<Result<ObjectHandle, Error>> {
-        if let Err(error) = reject_version(options) {
+        if let Err(error) = require_no_version_id(options) {
             return vec![Err(error); keys.len()];
         }
         let keys: Vec<String> = keys.iter().map(|key| key.as_ref().to_owned()).collect();
@@ -153,7 +153,7 @@ impl Client {
         prefix: &str,
         options: &OpenOptions,
     ) -> Result<Vec<ObjectHandle>, Error> {
-        reject_version(options)?;
+        require_no_version_id(options)?;
         let mut list_options = ListOptions {
             prefix: prefix.to_owned(),
             ..ListOptions::default()
@@ -185,7 +185,7 @@ fn is_access_denied(error: &Error) -> bool {
     error.code() == Some("AccessDenied")
 }
 
-fn reject_version(options: &OpenOptions) -> Result<(), Error> {
+fn require_no_version_id(options: &OpenOptions) -> Result<(), Error> {
     match options.version {
         Some(_) => Err(Error::Config(
             "a version id belongs to one object: pass it to `open`, or omit it".to_owned(),
@@ -213,7 +213,7 @@ impl ObjectHandle {
         if !Arc::ptr_eq(&self.binding()?, failed_binding) {
             return Ok(());
         }
-        replace_locked(&inner.copy, None);
+        replace_locked(&inner.gateway_copy, None);
         let object = (self.bucket(), self.key());
         let open = |version| {
             Binding::open(
@@ -246,7 +246,7 @@ impl ObjectHandle {
         {
             *current_binding = Arc::new(binding);
         }
-        if inner.wants_copy.load(Ordering::Relaxed) {
+        if inner.load_requested.load(Ordering::Relaxed) {
             tokio::spawn(self.clone().load_if_possible());
         }
         Ok(())

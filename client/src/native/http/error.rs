@@ -6,7 +6,7 @@ use crate::xml::element_text;
 use http::StatusCode;
 use tenfour_types::native::{Refusal, Retry};
 
-pub(super) fn to_failure(error: ClientError, is_mutation: bool) -> Failure {
+pub(super) fn classify_http_error(error: ClientError, is_mutation: bool) -> Failure {
     match error {
         ClientError::Status {
             status: StatusCode::NOT_MODIFIED,
@@ -14,7 +14,7 @@ pub(super) fn to_failure(error: ClientError, is_mutation: bool) -> Failure {
         } => Failure::not_applied(Error::NotModified),
         ClientError::Status { status, text } => {
             let reported_code = element_text(&text, "Code");
-            let is_s3_error = reported_code.is_some();
+            let has_s3_error_code = reported_code.is_some();
             let message = element_text(&text, "Message").unwrap_or_else(|| status.to_string());
             let mut s3_error = rejection_from_code(
                 reported_code.unwrap_or_else(|| code_for_status(status).to_owned()),
@@ -22,7 +22,7 @@ pub(super) fn to_failure(error: ClientError, is_mutation: bool) -> Failure {
             );
             // A 503 from a gateway means that the request had no effect. A 503 from a proxy may
             // mean that the proxy lost its connection to the gateway mid-request.
-            if status == StatusCode::SERVICE_UNAVAILABLE && !is_s3_error {
+            if status == StatusCode::SERVICE_UNAVAILABLE && !has_s3_error_code {
                 s3_error.retry = Retry::OutcomeUnknown;
             }
             s3_error.into()
@@ -70,7 +70,7 @@ mod tests {
 
     #[test]
     fn slow_down_is_retryable() {
-        let failure = to_failure(
+        let failure = classify_http_error(
             ClientError::Status {
                 status: StatusCode::SERVICE_UNAVAILABLE,
                 text: "<Code>SlowDown</Code><Message>m</Message>".into(),
@@ -83,7 +83,7 @@ mod tests {
     #[test]
     fn failures_report_whether_outcome_is_known() {
         let classify_error = |error: ClientError| {
-            let failure = to_failure(error, true);
+            let failure = classify_http_error(error, true);
             (failure.may_have_applied, failure.error.is_retryable())
         };
         let classify_status = |code: u16| {

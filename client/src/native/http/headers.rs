@@ -5,7 +5,7 @@ use crate::native::error::{Failure, unexpected_response};
 use ::base64::Engine as _;
 use ::base64::engine::general_purpose::STANDARD;
 use http::{HeaderMap, HeaderName};
-use tenfour_types::native::login::day_number;
+use tenfour_types::native::login::parse_date_to_epoch_days;
 use tenfour_types::native::{
     Conditions, IfRange, ObjectInfo, Precondition, Range, Refusal, Retry, Tag,
 };
@@ -32,7 +32,7 @@ const STANDARD_HEADERS: [&str; 6] = [
 ];
 
 /// Response headers that carry an object's version id and that version's attributes.
-const VERSION_HEADERS: [&str; 10] = [
+const VERSION_RESPONSE_HEADERS: [&str; 10] = [
     "x-amz-version-id",
     "x-amz-storage-class",
     "x-amz-tagging-count",
@@ -46,7 +46,7 @@ const VERSION_HEADERS: [&str; 10] = [
 ];
 /// Request headers that set an object version's tags, Object Lock settings, storage class or
 /// encryption. SSE-C key headers are excluded, because this client's HTTP traffic is not encrypted.
-const ATTRIBUTE_HEADERS: [&str; 9] = [
+const ATTRIBUTE_REQUEST_HEADERS: [&str; 9] = [
     "x-amz-tagging",
     "x-amz-storage-class",
     "x-amz-object-lock-mode",
@@ -80,7 +80,7 @@ pub(super) fn checksum_type_name(is_full_object: bool) -> &'static str {
     }
 }
 
-pub(super) fn checksum_header(kind: ChecksumKind) -> String {
+pub(super) fn checksum_header_name(kind: ChecksumKind) -> String {
     format!("x-amz-checksum-{}", checksum_name(kind))
 }
 
@@ -182,7 +182,7 @@ fn is_stored_header(name: &str) -> bool {
 pub(super) fn validate_stored_headers(headers: &Headers) -> Result<HeaderList, Failure> {
     let is_valid_name = |name: &str| HeaderName::from_lowercase(name.as_bytes()).is_ok();
     for (name, value) in &headers.0 {
-        if !(is_stored_header(name) || ATTRIBUTE_HEADERS.contains(&name.as_str()))
+        if !(is_stored_header(name) || ATTRIBUTE_REQUEST_HEADERS.contains(&name.as_str()))
             || !is_valid_name(name)
         {
             let message = format!(
@@ -213,22 +213,22 @@ pub(super) fn parse_object_info(headers: &HeaderMap) -> Result<(ObjectInfo, (u64
         Some(text) => parse_content_range(text).ok_or_else(unexpected_response)?,
     };
     let is_returned_to_caller =
-        |name: &str| is_stored_header(name) || VERSION_HEADERS.contains(&name);
-    let stored_headers = headers
+        |name: &str| is_stored_header(name) || VERSION_RESPONSE_HEADERS.contains(&name);
+    let returned_headers = headers
         .iter()
         .filter(|(name, _)| is_returned_to_caller(name.as_str()));
     let decode_value = |value: &[u8]| {
         decode_rfc2047(value).unwrap_or_else(|| String::from_utf8_lossy(value).into_owned())
     };
-    let stored_headers =
-        stored_headers.map(|(name, value)| (name.to_string(), decode_value(value.as_bytes())));
+    let returned_headers =
+        returned_headers.map(|(name, value)| (name.to_string(), decode_value(value.as_bytes())));
     let object = ObjectInfo {
         size,
         etag: etag_from_headers(headers).ok_or_else(unexpected_response)?,
         modified_ms: header_value("last-modified")
             .and_then(parse_http_date_ms)
             .unwrap_or(0),
-        headers: Headers(stored_headers.collect()),
+        headers: Headers(returned_headers.collect()),
         checksums: checksums_from_headers(headers),
         parts: header_value("x-amz-mp-parts-count").and_then(|text| text.parse().ok()),
     };
@@ -275,7 +275,10 @@ pub fn parse_etag(text: &str) -> Option<ETag> {
 
 pub(super) fn checksums_from_headers(headers: &HeaderMap) -> Vec<Checksum> {
     let find_checksum = |kind: ChecksumKind| {
-        parse_checksum(kind, headers.get(checksum_header(kind))?.to_str().ok()?)
+        parse_checksum(
+            kind,
+            headers.get(checksum_header_name(kind))?.to_str().ok()?,
+        )
     };
     CHECKSUM_KINDS
         .into_iter()
@@ -295,7 +298,7 @@ pub(super) fn parse_checksum(kind: ChecksumKind, text: &str) -> Option<Checksum>
     })
 }
 
-const WEEKDAYS_FROM_EPOCH: [&str; 7] = ["Thu", "Fri", "Sat", "Sun", "Mon", "Tue", "Wed"];
+const WEEKDAYS_STARTING_AT_EPOCH: [&str; 7] = ["Thu", "Fri", "Sat", "Sun", "Mon", "Tue", "Wed"];
 const MONTHS: [&str; 12] = [
     "Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec",
 ];
@@ -310,8 +313,8 @@ fn format_http_date(seconds: i64) -> String {
         .parse::<usize>()
         .ok()
         .and_then(|month| MONTHS.get(month.wrapping_sub(1)));
-    let weekday =
-        WEEKDAYS_FROM_EPOCH.get(usize::try_from(days_since_epoch.rem_euclid(7)).unwrap_or(0));
+    let weekday = WEEKDAYS_STARTING_AT_EPOCH
+        .get(usize::try_from(days_since_epoch.rem_euclid(7)).unwrap_or(0));
     let (weekday, month) = (
         weekday.copied().unwrap_or_default(),
         month.copied().unwrap_or_default(),
@@ -342,12 +345,12 @@ pub(super) fn parse_iso_date_ms(text: &str) -> Option<u64> {
     to_unix_ms(&date.replace('-', ""), time.trim_end_matches('Z'))
 }
 
-fn to_unix_ms(date: &str, time: &str) -> Option<u64> {
+fn to_unix_ms(yyyymmdd: &str, time: &str) -> Option<u64> {
     let (hms, fraction) = time.split_once('.').unwrap_or((time, "0"));
     let mut fields = hms.split(':').map(|field| field.parse::<u64>().ok());
     let (hour, minute, second) = (fields.next()??, fields.next()??, fields.next()??);
     let ms: u64 = format!("{fraction:0<3}").get(..3)?.parse().ok()?;
-    let days_since_epoch = u64::try_from(day_number(date)?).ok()?;
+    let days_since_epoch = u64::try_from(parse_date_to_epoch_days(yyyymmdd)?).ok()?;
     Some(((days_since_epoch * 24 + hour) * 3600 + minute * 60 + second) * 1000 + ms)
 }
 

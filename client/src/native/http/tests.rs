@@ -91,7 +91,7 @@ async fn response_timeout_grows_with_transfer_size() {
 }
 
 #[tokio::test]
-async fn silent_gateway_does_not_block_http_fallback() {
+async fn unresponsive_native_endpoint_does_not_block_http_fallback() {
     let silent_listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut client = mock_server_client(OK_RESPONSE, Duration::ZERO).await;
     let config = &mut Arc::get_mut(&mut client.inner).unwrap().config;
@@ -175,7 +175,7 @@ async fn proxy_failure_leaves_outcome_unknown_only_for_writes() {
 }
 
 #[tokio::test]
-async fn head_succeeds_without_checksum_permission() {
+async fn head_retries_without_checksums_when_access_is_denied() {
     const FORBIDDEN_RESPONSE: &str =
         "HTTP/1.1 403 Forbidden\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
     let respond = |request: &str| {

@@ -79,7 +79,7 @@ impl Call {
 
     /// Takes back the grants of a request that was not sent.
     pub(in crate::native) async fn reclaim_grants(mut self) -> RequestGrants {
-        let pending = self.link.core.state().pending.remove(&self.id);
+        let pending = self.link.core.state().pending_by_id.remove(&self.id);
         match pending {
             Some(pending) => pending.grants,
             // The receive task has already removed the pending request, and will return its grants
@@ -99,7 +99,12 @@ impl Call {
     /// read and so will not use that grant.
     pub(in crate::native) fn take_write_grant(&self) -> Option<Grant> {
         let mut state = self.link.core.state();
-        state.pending.get_mut(&self.id)?.grants.write_grant.take()
+        state
+            .pending_by_id
+            .get_mut(&self.id)?
+            .grants
+            .write_grant
+            .take()
     }
 
     /// Sends a further message for a request that was already sent, such as a batch's items or a
@@ -178,7 +183,7 @@ impl Call {
 impl Drop for Call {
     fn drop(&mut self) {
         if !self.is_sent {
-            let pending_request = self.link.core.state().pending.remove(&self.id);
+            let pending_request = self.link.core.state().pending_by_id.remove(&self.id);
             // Deregistration is slow, so drop the grants outside the lock.
             drop(pending_request);
         }

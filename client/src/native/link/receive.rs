@@ -4,11 +4,11 @@ use super::{Event, LinkCore, LinkState, PendingRequest, Reply, open_frame};
 use crate::native::error::Error;
 use std::sync::Arc;
 use tenfour_rdma::Received;
-use tenfour_types::native::{Opener, Refusal, Response, SHUTTING_DOWN_MESSAGE, ToClient};
+use tenfour_types::native::{FrameVerifier, Refusal, Response, SHUTTING_DOWN_MESSAGE, ToClient};
 use tokio::time::Instant;
 
 /// Receives messages until the connection ends, then fails all pending requests.
-pub(super) async fn run(core: Arc<LinkCore>, mut opener: Opener) {
+pub(super) async fn run(core: Arc<LinkCore>, mut opener: FrameVerifier) {
     let error = receive_until_error(&core, &mut opener).await;
     if let Error::Untrusted(reason) = error {
         tracing::warn!(
@@ -19,16 +19,16 @@ pub(super) async fn run(core: Arc<LinkCore>, mut opener: Opener) {
     }
     core.state().is_dead = true;
     core.state().loaded_copies.clear();
-    core.nodes.iter().for_each(|nodes| nodes.close());
+    core.node_links.iter().for_each(|nodes| nodes.close());
     core.connection.close().await;
-    let pending_requests = std::mem::take(&mut core.state().pending);
+    let pending_requests = std::mem::take(&mut core.state().pending_by_id);
     for (_, PendingRequest { events, grants, .. }) in pending_requests {
         // If the caller is gone, the grants are dropped with the event.
         drop(events.send(Event::Broken(grants)));
     }
 }
 
-async fn receive_until_error(core: &LinkCore, opener: &mut Opener) -> Error {
+async fn receive_until_error(core: &LinkCore, opener: &mut FrameVerifier) -> Error {
     loop {
         let frame = match core.connection.recv().await {
             Ok(Received::Message(frame)) => frame,
@@ -47,10 +47,10 @@ async fn receive_until_error(core: &LinkCore, opener: &mut Opener) -> Error {
             }
             ToClient::Closing(rejection) => return Error::Refused(rejection),
             ToClient::WriteHere { id, chunk, remote } => {
-                dispatch(core, id, Event::ChunkDestination(chunk, remote));
+                deliver_event(core, id, Event::ChunkDestination(chunk, remote));
             }
-            ToClient::Entries { id, entries } => dispatch(core, id, Event::Entries(entries)),
-            ToClient::Versions { id, entries } => dispatch(core, id, Event::Versions(entries)),
+            ToClient::Entries { id, entries } => deliver_event(core, id, Event::Entries(entries)),
+            ToClient::Versions { id, entries } => deliver_event(core, id, Event::Versions(entries)),
             ToClient::Withdrawn { handles } => {
                 let mut state = core.state();
                 for handle in handles {
@@ -60,19 +60,19 @@ async fn receive_until_error(core: &LinkCore, opener: &mut Opener) -> Error {
             ToClient::ItemResults { id, results } => {
                 let is_unavailable = results.iter().all(|item| is_unavailable(&item.result));
                 record_availability(&mut core.state(), is_unavailable);
-                dispatch(core, id, Event::ItemResults(results));
+                deliver_event(core, id, Event::ItemResults(results));
             }
             ToClient::NodeEndpoints { node, endpoints } => {
-                if let Some(nodes) = &core.nodes {
+                if let Some(nodes) = &core.node_links {
                     nodes.set_endpoints(node, endpoints);
                 }
             }
-            ToClient::Assign { id, chunks } => dispatch(core, id, Event::Assigned(chunks)),
+            ToClient::Assign { id, chunks } => deliver_event(core, id, Event::Assigned(chunks)),
             ToClient::Delivered {
                 id,
                 offset,
                 digests,
-            } => dispatch(core, id, Event::Delivered(offset, digests)),
+            } => deliver_event(core, id, Event::Delivered(offset, digests)),
             ToClient::Reply {
                 id,
                 slot,
@@ -80,7 +80,7 @@ async fn receive_until_error(core: &LinkCore, opener: &mut Opener) -> Error {
                 result,
             } => {
                 let mut state = core.state();
-                state.slots.extend(slot);
+                state.free_slots.extend(slot);
                 state.is_stopping |=
                     matches!(&result, Err(rejection) if rejection.message == SHUTTING_DOWN_MESSAGE);
                 // `BatchDone` says nothing about the gateway's availability. For a batch, that was
@@ -88,7 +88,8 @@ async fn receive_until_error(core: &LinkCore, opener: &mut Opener) -> Error {
                 if !matches!(result, Ok(Response::BatchDone)) {
                     record_availability(&mut state, is_unavailable(&result));
                 }
-                let Some(PendingRequest { events, grants, .. }) = state.pending.remove(&id) else {
+                let Some(PendingRequest { events, grants, .. }) = state.pending_by_id.remove(&id)
+                else {
                     return Error::Untrusted("it responded to an unknown request");
                 };
                 drop(state);
@@ -113,8 +114,8 @@ fn record_availability(state: &mut LinkState, is_unavailable: bool) {
 }
 
 /// Delivers an event to a request; drops it if the request is unknown or abandoned.
-fn dispatch(core: &LinkCore, request_id: u32, event: Event) {
-    if let Some(pending) = core.state().pending.get(&request_id) {
+fn deliver_event(core: &LinkCore, request_id: u32, event: Event) {
+    if let Some(pending) = core.state().pending_by_id.get(&request_id) {
         drop(pending.events.send(event));
     }
 }

@@ -5,8 +5,8 @@ use super::*;
 use crate::native::{Client, ClientInner, GetOptions, PutOptions, Route, SharedLink};
 use tenfour_rdma::{ClusterKey, DomainConfig, Provider};
 use tenfour_types::native::{
-    ObjectInfo, Operation, PUBLIC_HANDSHAKE_KEY, Range, Request, Retry, SHUTTING_DOWN_MESSAGE,
-    SLOT_BYTES, request,
+    ObjectInfo, Operation, PUBLIC_HANDSHAKE_KEY, REQUEST_SLOT_BYTES, Range, Request, Retry,
+    SHUTTING_DOWN_MESSAGE, request,
 };
 use tenfour_types::{ETag, Headers};
 use tokio::net::TcpListener;
@@ -55,12 +55,12 @@ impl Fixture {
         drop(listener);
         let slot_grant = gateway_connection
             .grant_write(
-                gateway_domain.pool().try_lease(SLOT_BYTES).unwrap(),
-                0..SLOT_BYTES,
+                gateway_domain.pool().try_lease(REQUEST_SLOT_BYTES).unwrap(),
+                0..REQUEST_SLOT_BYTES,
                 GRANT_TTL,
             )
             .unwrap();
-        let slots = vec![Slot {
+        let slots = vec![RequestSlot {
             index: 0,
             remote: slot_grant.remote(),
         }];
@@ -71,7 +71,7 @@ impl Fixture {
         };
         let link = Link::start(
             connection.unwrap(),
-            (Sealer::new([1; 32]), Opener::new([2; 32])),
+            (FrameSigner::new([1; 32]), FrameVerifier::new([2; 32])),
             welcome,
             None,
             DigestKind::Blake3,
@@ -115,7 +115,7 @@ impl Fixture {
     }
 
     /// Receives the next request at the mock gateway.
-    async fn next_request(&self, opener: &mut Opener) -> (u32, Operation) {
+    async fn next_request(&self, opener: &mut FrameVerifier) -> (u32, Operation) {
         let Ok(Received::Message(frame)) = self.gateway_connection.recv().await else {
             panic!("expected a message from the client")
         };
@@ -128,7 +128,12 @@ impl Fixture {
         }
     }
 
-    async fn reply(&self, sealer: &mut Sealer, request_id: u32, result: Result<Response, Refusal>) {
+    async fn reply(
+        &self,
+        sealer: &mut FrameSigner,
+        request_id: u32,
+        result: Result<Response, Refusal>,
+    ) {
         let reply = ToClient::Reply {
             id: request_id,
             slot: None,
@@ -144,7 +149,7 @@ impl Fixture {
 
     fn pending_request_and_free_slot_counts(&self) -> (usize, usize) {
         let state = self.link.core.state();
-        (state.pending.len(), state.slots.len())
+        (state.pending_by_id.len(), state.free_slots.len())
     }
 
     async fn wait_for_request_and_slot_counts(&self, expected_counts: (usize, usize)) {
@@ -168,7 +173,7 @@ async fn has_no_incoming_connection(listener: &TcpListener) -> bool {
 }
 
 #[tokio::test]
-async fn unsent_get_is_retried_with_its_buffer() {
+async fn get_keeps_its_buffer_when_connection_closes_before_send() {
     let fixture = Fixture::new().await;
     let send_lock = fixture.link.sealer.lock().await;
     let (client, destination) = (
@@ -193,7 +198,7 @@ async fn unsent_get_is_retried_with_its_buffer() {
 }
 
 #[tokio::test]
-async fn unsendable_get_returns_its_buffer() {
+async fn get_rejected_before_sending_returns_its_buffer() {
     let fixture = Fixture::new().await;
     let destination = fixture.client.buffer(100).await.unwrap();
     let (buffer, result) = fixture
@@ -285,7 +290,7 @@ async fn connection_is_replaced_before_session_expiry() {
 #[tokio::test]
 async fn reconnects_on_gateway_shutdown_but_not_on_request_error() {
     let (listener, fixture) = Fixture::with_listener().await;
-    let (mut opener, mut sealer) = (Opener::new([1; 32]), Sealer::new([2; 32]));
+    let (mut opener, mut sealer) = (FrameVerifier::new([1; 32]), FrameSigner::new([2; 32]));
     let options = GetOptions::default();
     let mut reject_next = async |message: &str| {
         let (id, _) = fixture.next_request(&mut opener).await;
@@ -338,7 +343,7 @@ async fn fails_over_from_unavailable_gateway() {
         .push(Endpoint::Tcp(other_listener.local_addr().unwrap()));
     let options = GetOptions::default();
     let mock_gateway = async {
-        let (id, _) = fixture.next_request(&mut Opener::new([1; 32])).await;
+        let (id, _) = fixture.next_request(&mut FrameVerifier::new([1; 32])).await;
         let (code, message) = (
             "ServiceUnavailable".to_owned(),
             "The metadata cannot be reached.".to_owned(),
@@ -352,7 +357,7 @@ async fn fails_over_from_unavailable_gateway() {
         let failing_since = tokio::time::Instant::now().checked_sub(TIMEOUT);
         fixture.link.core.state().unavailable_since = failing_since;
         fixture
-            .reply(&mut Sealer::new([2; 32]), id, Err(error))
+            .reply(&mut FrameSigner::new([2; 32]), id, Err(error))
             .await;
         drop(other_listener.accept().await.unwrap());
     };
@@ -406,7 +411,7 @@ async fn oversized_get_is_split_into_ranges() {
         parts: None,
     };
     let mock_gateway = async {
-        let (mut opener, mut sealer) = (Opener::new([1; 32]), Sealer::new([2; 32]));
+        let (mut opener, mut sealer) = (FrameVerifier::new([1; 32]), FrameSigner::new([2; 32]));
         let mut ranges = Vec::new();
         for _ in 0..4 {
             let (id, operation) = fixture.next_request(&mut opener).await;

@@ -1,4 +1,4 @@
-//! Expands a node's `disks`, `capacity` and `disk_ids` options into `[[target]]` sections, one per
+//! Expands a node's `disks`, `capacity` and `expanded_disk_ids` options into `[[target]]` sections, one per
 //! disk.
 
 use super::ranges::expand_ranges;
@@ -7,15 +7,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use toml::{Table, Value};
 
 /// Size of each node's disk id range: the disks of node 7 have the ids 7001 to 7999.
-pub(super) const DISKS_PER_NODE: u32 = 1000;
+pub(super) const DISK_ID_RANGE_PER_NODE: u32 = 1000;
 
 /// Appends one `[[target]]` section to a node's configuration for each directory in its `disks`
 /// option.
 ///
-/// A disk listed in `disk_ids` must use that id. For the other disks, the node chooses the id.
+/// A disk listed in `expanded_disk_ids` must use that id. For the other disks, the node chooses the id.
 /// Their sections carry a preferred id, derived from the last number in the directory's path,
 /// because earlier releases require that id.
-pub(super) fn expand_disks(config: &mut Table, node: u32) -> Result<()> {
+pub(super) fn expand_disks(config: &mut Table, node_id: u32) -> Result<()> {
     let (disks, capacity, ids) = (
         config.remove("disks"),
         config.remove("capacity"),
@@ -36,12 +36,15 @@ pub(super) fn expand_disks(config: &mut Table, node: u32) -> Result<()> {
                 .context("`disk_ids` must map each directory to an id")
         })
         .transpose()?;
-    let mut ids: BTreeMap<String, u32> = ids.unwrap_or_default();
-    let (mut disk_sections, mut used_ids) =
-        (Vec::new(), BTreeSet::from_iter(ids.values().copied()));
+    let mut fixed_ids_by_dir: BTreeMap<String, u32> = ids.unwrap_or_default();
+    let (mut disk_sections, mut used_ids) = (
+        Vec::new(),
+        BTreeSet::from_iter(fixed_ids_by_dir.values().copied()),
+    );
     for dir in &dirs {
-        let id_from_dir_name = || disk_number(dir).map(|number| node * DISKS_PER_NODE + number);
-        let fixed_id = ids.remove(dir);
+        let id_from_dir_name =
+            || disk_number(dir).map(|number| node_id * DISK_ID_RANGE_PER_NODE + number);
+        let fixed_id = fixed_ids_by_dir.remove(dir);
         let id = fixed_id.or_else(|| id_from_dir_name().filter(|id| used_ids.insert(*id)));
         let mut disk_section = Table::new();
         disk_section.extend(id.map(|id| ("id".to_owned(), Value::Integer(id.into()))));
@@ -57,8 +60,8 @@ pub(super) fn expand_disks(config: &mut Table, node: u32) -> Result<()> {
         );
         disk_sections.push(Value::Table(disk_section));
     }
-    if let Some(dir) = ids.keys().next() {
-        bail!("`disk_ids` lists {dir:?}, which is not a disk of node {node}");
+    if let Some(dir) = fixed_ids_by_dir.keys().next() {
+        bail!("`disk_ids` lists {dir:?}, which is not a disk of node {node_id}");
     }
     match config
         .entry("target")
@@ -77,14 +80,16 @@ fn disk_number(dir: &str) -> Option<u32> {
         .rfind(|character: char| !character.is_ascii_digit())
         .map_or(0, |index| index + 1);
     let number = path_up_to_number.get(start..)?.parse().ok()?;
-    (1..DISKS_PER_NODE).contains(&number).then_some(number)
+    (1..DISK_ID_RANGE_PER_NODE)
+        .contains(&number)
+        .then_some(number)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn disk_ids(text: &str) -> Result<Vec<i64>> {
+    fn expanded_disk_ids(text: &str) -> Result<Vec<i64>> {
         let mut config: Table = format!("capacity = \"1TiB\"\n{text}").parse()?;
         expand_disks(&mut config, 7)?;
         let disk_sections = config["target"]
@@ -98,19 +103,20 @@ mod tests {
 
     #[test]
     fn disk_id_is_stable_when_other_disks_change() {
-        let all_ids = disk_ids("disks = ['/mnt/disk-{1...4}/tenfour']").unwrap();
+        let all_ids = expanded_disk_ids("disks = ['/mnt/disk-{1...4}/tenfour']").unwrap();
         assert_eq!(all_ids, [7001, 7002, 7003, 7004]);
         let ids_after_removal =
-            disk_ids("disks = ['/mnt/disk-{1...2}/tenfour', '/mnt/disk-4/tenfour']").unwrap();
+            expanded_disk_ids("disks = ['/mnt/disk-{1...2}/tenfour', '/mnt/disk-4/tenfour']")
+                .unwrap();
         assert_eq!(ids_after_removal, [7001, 7002, 7004]);
         let replaced_disk_text =
             "disks = ['/mnt/disk-{1...2}/tenfour']\ndisk_ids = { '/mnt/disk-1/tenfour' = 7101 }";
-        assert_eq!(disk_ids(replaced_disk_text).unwrap(), [7101, 7002]);
+        assert_eq!(expanded_disk_ids(replaced_disk_text).unwrap(), [7101, 7002]);
         for (text, preferred_ids) in [
             ("disks = ['/ssd', '/mnt/5000']", &[][..]),
             ("disks = ['/mnt/nvme{0...2}n1']", &[7001]),
         ] {
-            assert_eq!(disk_ids(text).unwrap(), preferred_ids);
+            assert_eq!(expanded_disk_ids(text).unwrap(), preferred_ids);
         }
     }
 }

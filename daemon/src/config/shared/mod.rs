@@ -10,7 +10,7 @@ mod ranges;
 
 use super::{ClusterSection, GatewayFile, MetaFile, NodeFile, strip_bom, with_hints};
 use anyhow::{Context, Result, bail};
-use disks::{DISKS_PER_NODE, expand_disks};
+use disks::{DISK_ID_RANGE_PER_NODE, expand_disks};
 pub use ranges::expand_ranges;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 use toml::{Table, Value};
 
 /// Default path of the shared configuration file.
-pub const SHARED_FILE: &str = "/etc/tenfour/cluster.toml";
+pub const DEFAULT_SHARED_FILE_PATH: &str = "/etc/tenfour/cluster.toml";
 
 /// Default listen ports of metadata replicas, nodes and gateways.
 const META_PORT: u16 = 9101;
@@ -49,7 +49,7 @@ impl ProcessFile for GatewayFile {
 /// The shared file before expansion and validation.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct SharedFile {
+pub(super) struct RawSharedFile {
     cluster: Table,
     /// Default options for every metadata replica.
     #[serde(default)]
@@ -168,7 +168,7 @@ impl SharedConfig {
 
     /// Expands and validates a shared file.
     pub fn from_table(table: Table) -> Result<Self> {
-        let SharedFile {
+        let RawSharedFile {
             cluster,
             meta,
             node,
@@ -492,11 +492,11 @@ impl HostSection {
             replaced_host_id: self.replaces,
             role_options: role_options.clone(),
         };
-        if self.id == 0 || self.id as usize + names.len() > DISKS_PER_NODE as usize {
+        if self.id == 0 || self.id as usize + names.len() > DISK_ID_RANGE_PER_NODE as usize {
             bail!(
                 "host {:?}: host ids must be between 1 and {}",
                 self.name,
-                DISKS_PER_NODE - 1
+                DISK_ID_RANGE_PER_NODE - 1
             );
         }
         Ok(names
@@ -538,7 +538,7 @@ impl fmt::Display for NoConfigFileError {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             formatter,
-            "{SHARED_FILE} does not exist: pass a configuration file with --config"
+            "{DEFAULT_SHARED_FILE_PATH} does not exist: pass a configuration file with --config"
         )
     }
 }
@@ -546,7 +546,7 @@ impl fmt::Display for NoConfigFileError {
 /// Returns the default configuration file of a role: `/etc/tenfour/<role>.toml` if it exists,
 /// otherwise the shared file.
 pub fn default_config_path(role: &str) -> Result<PathBuf, NoConfigFileError> {
-    let shared_path = Path::new(SHARED_FILE);
+    let shared_path = Path::new(DEFAULT_SHARED_FILE_PATH);
     let role_file = shared_path.with_file_name(format!("{role}.toml"));
     [role_file, shared_path.to_owned()]
         .into_iter()
@@ -590,11 +590,11 @@ pub fn read_process_config<T: ProcessFile>(path: &Path, host: Option<&str>) -> R
 pub fn read_cluster_section(path: &Path) -> Result<ClusterSection> {
     let mut table = read_table(path)?;
     let display_path = path.display();
-    let context = || format!("{display_path} is not a valid configuration");
+    let error_context = || format!("{display_path} is not a valid configuration");
     if SharedConfig::is_shared(&table) {
         let cluster = SharedConfig::from_table(table)
             .map_err(|error| with_hints(error, path))
-            .with_context(context)?
+            .with_context(error_context)?
             .cluster_table();
         table = Table::from_iter([("cluster".to_owned(), Value::Table(cluster))]);
     }
@@ -602,11 +602,11 @@ pub fn read_cluster_section(path: &Path) -> Result<ClusterSection> {
     let section = table
         .remove("cluster")
         .context("missing [cluster] section")
-        .with_context(context)?;
+        .with_context(error_context)?;
     section
         .try_into()
         .map_err(|error| with_hints(error.into(), path))
-        .with_context(context)
+        .with_context(error_context)
 }
 
 /// Returns this machine's host name.
@@ -630,7 +630,7 @@ pub fn read_table(path: &Path) -> Result<Table> {
 mod tests {
     use super::*;
 
-    const FILE: &str = r#"
+    const SAMPLE_SHARED_FILE: &str = r#"
 [cluster]
 id = "5f0c2e7a91d84b36a2c4e6f801357bd9"
 key_file = "/etc/tenfour/cluster.key"
@@ -662,7 +662,7 @@ gateway = { region = "us-1" }
 "#;
 
     fn parse_role_config<T: ProcessFile>(host_name: &str) -> Result<T> {
-        let shared_config = SharedConfig::from_table(FILE.parse().unwrap())?;
+        let shared_config = SharedConfig::from_table(SAMPLE_SHARED_FILE.parse().unwrap())?;
         Ok(shared_config
             .process_config(shared_config.find_host(host_name)?, T::ROLE)?
             .try_into()?)
@@ -670,7 +670,7 @@ gateway = { region = "us-1" }
 
     #[test]
     fn client_port_without_an_address_gets_the_hosts_address() {
-        let shared_config = SharedConfig::from_table(FILE.parse().unwrap()).unwrap();
+        let shared_config = SharedConfig::from_table(SAMPLE_SHARED_FILE.parse().unwrap()).unwrap();
         let host = shared_config.find_host("storage-2").unwrap();
         let mut config = r#"client_listen = [":9203", "/run/node.s3"]"#.parse().unwrap();
         expand_client_ports(&mut config, host);
@@ -736,7 +736,7 @@ gateway = { region = "us-1" }
     #[test]
     fn ipv6_address_may_have_brackets() {
         for address in ["2001:db8::{1...3}", "[2001:db8::{1...3}]"] {
-            let text = FILE.replace("10.0.0.{1...3}", address);
+            let text = SAMPLE_SHARED_FILE.replace("10.0.0.{1...3}", address);
             let shared_config = SharedConfig::from_table(text.parse().unwrap()).unwrap();
             let replicas = shared_config.cluster_section().unwrap().metadata;
             assert_eq!(replicas[0].to_string(), "[2001:db8::1]:9101");
@@ -747,9 +747,12 @@ gateway = { region = "us-1" }
     fn replacement_host_may_reuse_name() {
         let replacement_section = "[[host]]\nname = \"storage-1\"\nid = 21\naddress = \"10.0.1.1\"\nreplaces = 1\nmeta \
              = true\n";
-        let shared_config =
-            SharedConfig::from_table(format!("{FILE}\n{replacement_section}").parse().unwrap())
-                .unwrap();
+        let shared_config = SharedConfig::from_table(
+            format!("{SAMPLE_SHARED_FILE}\n{replacement_section}")
+                .parse()
+                .unwrap(),
+        )
+        .unwrap();
         assert_eq!(
             (shared_config.hosts.len(), shared_config.host_ids().max()),
             (4, Some(21))
@@ -795,10 +798,10 @@ gateway = { region = "us-1" }
     }
 
     #[test]
-    fn errors_name_the_problem() {
+    fn invalid_shared_file_gives_specific_error() {
         let error_after_edit = |old_text: &str, new_text: &str| {
-            let text = FILE.replacen(old_text, new_text, 1);
-            assert_ne!(text, FILE);
+            let text = SAMPLE_SHARED_FILE.replacen(old_text, new_text, 1);
+            assert_ne!(text, SAMPLE_SHARED_FILE);
             let shared_config = text
                 .parse::<Table>()
                 .map_err(Into::into)

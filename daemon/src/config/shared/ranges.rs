@@ -3,25 +3,25 @@
 use anyhow::{Context, Result, bail};
 
 /// Maximum number of names that one pattern may expand to. More than this probably means a typo.
-const NAMES_MAX: usize = 10_000;
+const EXPANDED_NAMES_MAX: usize = 10_000;
 
-/// Expands all ranges in `text`, in ascending order. A pattern without a range is returned
+/// Expands all ranges in `pattern`, in ascending order. A pattern without a range is returned
 /// unchanged. If a range's first number has a leading zero, all numbers of that range are
 /// zero-padded to the same width.
-pub fn expand_ranges(text: &str) -> Result<Vec<String>> {
-    let Some((prefix, rest)) = text.split_once('{') else {
-        return Ok(vec![text.to_owned()]);
+pub fn expand_ranges(pattern: &str) -> Result<Vec<String>> {
+    let Some((prefix, rest)) = pattern.split_once('{') else {
+        return Ok(vec![pattern.to_owned()]);
     };
     let (range, suffix) = rest
         .split_once('}')
-        .with_context(|| format!("{text:?}: `{{` has no matching `}}`"))?;
+        .with_context(|| format!("{pattern:?}: `{{` has no matching `}}`"))?;
     let (first, last) = range
         .split_once("...")
-        .with_context(|| format!("{text:?}: a range must be written like {{1...14}}"))?;
+        .with_context(|| format!("{pattern:?}: a range must be written like {{1...14}}"))?;
     let parse_number = |digits: &str| {
         digits
             .parse::<usize>()
-            .with_context(|| format!("{text:?}: {digits:?} is not a number"))
+            .with_context(|| format!("{pattern:?}: {digits:?} is not a number"))
     };
     let width = if first.starts_with('0') {
         first.len()
@@ -29,16 +29,18 @@ pub fn expand_ranges(text: &str) -> Result<Vec<String>> {
         0
     };
     let (first, last) = (parse_number(first)?, parse_number(last)?);
-    if first > last || last - first >= NAMES_MAX {
-        bail!("{text:?}: a range must be ascending and have at most {NAMES_MAX} numbers");
+    if first > last || last - first >= EXPANDED_NAMES_MAX {
+        bail!(
+            "{pattern:?}: a range must be ascending and have at most {EXPANDED_NAMES_MAX} numbers"
+        );
     }
     let mut names = Vec::new();
     for number in first..=last {
         for expanded_suffix in expand_ranges(suffix)? {
             names.push(format!("{prefix}{number:0width$}{expanded_suffix}"));
         }
-        if names.len() > NAMES_MAX {
-            bail!("{text:?} expands to more than {NAMES_MAX} names");
+        if names.len() > EXPANDED_NAMES_MAX {
+            bail!("{pattern:?} expands to more than {EXPANDED_NAMES_MAX} names");
         }
     }
     Ok(names)

@@ -1,7 +1,7 @@
 //! Creates a new cluster's plan, cluster key and root credentials.
 
 use super::plan::NODES_MAX;
-use super::{ClusterOptions, METADATA_REPLICAS};
+use super::{LocalClusterOptions, METADATA_REPLICAS};
 use crate::config::{self, Credentials, Plan};
 use crate::files::{PathContext, write_private_text};
 use crate::local::addresses::{assign_hosts_round_robin, find_free_addresses_on_hosts};
@@ -14,7 +14,7 @@ use std::path::Path;
 
 /// Creates a new cluster's files in `root`. The plan is written last, so that after a crash the
 /// next start finds no plan and starts over.
-pub(super) fn create_cluster(root: &Path, options: &ClusterOptions) -> Result<Plan> {
+pub(super) fn create_cluster(root: &Path, options: &LocalClusterOptions) -> Result<Plan> {
     let unexpected_entries: Vec<String> = fs::read_dir(root)
         .with_path(root)?
         .filter_map(|entry| entry.ok()?.file_name().into_string().ok())

@@ -23,7 +23,7 @@ use crate::config::{
     self, AuditSection, ClusterSection, Credentials, DiskSection, EventsSection, GatewayFile,
     KmsSection, MetaFile, NodeFile, Plan, defaults,
 };
-use crate::connect::cluster_section;
+use crate::connect::cluster_section_from_plan;
 use crate::files::PathContext;
 use crate::local::addresses::{assign_hosts_round_robin, find_free_addresses_on_hosts};
 use crate::local::console::{ConsoleListen, PortReservation};
@@ -31,7 +31,7 @@ use crate::local::fabric::FabricArguments;
 use crate::local::keys;
 use crate::local::lost_metadata::initialized_node_count;
 use crate::local::rdma_endpoints::{RdmaEndpoints, rdma_endpoints};
-use crate::mounts::require_declared_mounts;
+use crate::mounts::require_declared_mounts_present;
 use anyhow::{Context, Result, bail};
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -52,7 +52,7 @@ const SOCKET_PATH_BYTES_MAX: usize = 100;
 
 /// Options of a single-machine cluster.
 #[derive(Clone, Debug)]
-pub struct ClusterOptions {
+pub struct LocalClusterOptions {
     /// S3 address of the first gateway. Each further gateway uses the next port.
     pub s3_address: SocketAddr,
     /// Console address, served by the first gateway.
@@ -112,14 +112,14 @@ pub struct Layout {
     /// The root user's keys.
     pub credentials: Credentials,
     console: Option<(SocketAddr, Option<PortReservation>)>,
-    options: ClusterOptions,
+    options: LocalClusterOptions,
     master_key_file: Option<PathBuf>,
     _lock: File,
 }
 
 impl Layout {
     /// Opens or creates the cluster in `root`, and writes the configuration of every process.
-    pub fn open_or_create(root: &Path, options: ClusterOptions) -> Result<Self> {
+    pub fn open_or_create(root: &Path, options: LocalClusterOptions) -> Result<Self> {
         if options.s3_address.port() == 0
             || options
                 .s3_address
@@ -134,7 +134,7 @@ impl Layout {
             );
         }
         if !root.join("cluster.toml").exists() {
-            require_declared_mounts(root)?;
+            require_declared_mounts_present(root)?;
         }
         fs::create_dir_all(root).with_context(|| format!("failed to create {}", root.display()))?;
         let root = root.canonicalize().with_path(root)?;
@@ -142,7 +142,7 @@ impl Layout {
         let plan_file = root.join("cluster.toml");
         let plan = if plan_file.exists() {
             let plan: Plan = config::read(&plan_file)?;
-            plan::check_options(&plan, &options, &root)?;
+            plan::check_options_match_cluster(&plan, &options, &root)?;
             plan
         } else {
             create::create_cluster(&root, &options)?
@@ -162,13 +162,13 @@ impl Layout {
         layout.console = layout
             .options
             .console
-            .choose_address(&layout.reserved_addresses()?);
+            .choose_address(&layout.fixed_listen_addresses()?);
         layout.write_configurations()?;
         Ok(layout)
     }
 
     /// Returns the console's address, if it is enabled.
-    pub fn console(&self) -> Option<SocketAddr> {
+    pub fn console_address(&self) -> Option<SocketAddr> {
         self.console.as_ref().map(|(address, _)| *address)
     }
 
@@ -221,7 +221,7 @@ impl Layout {
         ))
     }
     /// Returns the cluster's fixed listen addresses: S3, RDMA and metadata.
-    fn reserved_addresses(&self) -> Result<Vec<SocketAddr>> {
+    fn fixed_listen_addresses(&self) -> Result<Vec<SocketAddr>> {
         let rdma_addresses = self
             .gateway_rdma_endpoints()?
             .into_iter()
@@ -243,7 +243,7 @@ impl Layout {
     }
     /// Returns the `[cluster]` section common to all processes.
     pub fn cluster_section(&self) -> ClusterSection {
-        cluster_section(&self.root, &self.plan, self.options.fabric.timeout_scale)
+        cluster_section_from_plan(&self.root, &self.plan, self.options.fabric.timeout_scale)
     }
 
     fn write_configurations(&self) -> Result<()> {
@@ -260,13 +260,13 @@ impl Layout {
         self.write_node_configs(&self.plan.node_ids(), &socket_directory)?;
         let mut rdma_endpoints = self.gateway_rdma_endpoints()?.into_iter();
         for (address, gateway_name) in self.s3_addresses().into_iter().zip(self.gateway_names()) {
-            let endpoints = rdma_endpoints
+            let rdma_listen_option = rdma_endpoints
                 .next()
                 .map(|endpoint| endpoint.to_listen_option())
                 .unwrap_or_default();
             let mut gateway_config =
                 self.build_gateway_config(&gateway_name, address, &socket_directory);
-            gateway_config.rdma_listen = endpoints;
+            gateway_config.rdma_listen = rdma_listen_option;
             self.write_config(&gateway_name, &gateway_config)?;
         }
         Ok(())
@@ -275,7 +275,7 @@ impl Layout {
     fn write_node_configs(&self, node_ids: &[u32], socket_directory: &Path) -> Result<()> {
         for (node_id, listen_endpoints) in node_ids
             .iter()
-            .zip(self.node_endpoints(node_ids, socket_directory)?)
+            .zip(self.shard_listen_endpoints(node_ids, socket_directory)?)
         {
             self.write_config(
                 &node_name(*node_id),
@@ -326,7 +326,7 @@ impl Layout {
 
     /// Returns the listen endpoints of each node's shard service: a socket path, an address, or
     /// both.
-    fn node_endpoints(
+    fn shard_listen_endpoints(
         &self,
         node_ids: &[u32],
         socket_directory: &Path,
@@ -334,8 +334,8 @@ impl Layout {
         let fabric = self.options.fabric.fabric;
         let mut endpoints = vec![Vec::new(); node_ids.len()];
         if matches!(fabric, Fabric::Auto | Fabric::Only(Provider::Shm)) {
-            for (node_endpoints, node_id) in endpoints.iter_mut().zip(node_ids) {
-                node_endpoints.push(
+            for (endpoints_of_node, node_id) in endpoints.iter_mut().zip(node_ids) {
+                endpoints_of_node.push(
                     socket_directory
                         .join(node_name(*node_id))
                         .with_extension("sock")
@@ -356,11 +356,11 @@ impl Layout {
                 .filter_map(|node_id| hosts_by_node_index.get(*node_id as usize - 1).copied())
                 .collect();
             let reserved_addresses = [&self.plan.metadata[..], &self.s3_addresses()].concat();
-            for (node_endpoints, address) in endpoints
+            for (endpoints_of_node, address) in endpoints
                 .iter_mut()
                 .zip(find_free_addresses_on_hosts(&hosts, &reserved_addresses)?)
             {
-                node_endpoints.push(address.to_string());
+                endpoints_of_node.push(address.to_string());
             }
         }
         Ok(endpoints)
@@ -368,15 +368,15 @@ impl Layout {
 
     /// Returns a node's `client_listen` option: the node's IP address with port 0 (any free port),
     /// and a Unix socket.
-    fn client_endpoints(&self, node_id: u32, socket_directory: &Path) -> Vec<String> {
+    fn node_client_listen_option(&self, node_id: u32, socket_directory: &Path) -> Vec<String> {
         let hosts = assign_hosts_round_robin(&self.options.fabric.node_addresses, node_id as usize);
-        let addresses = hosts
+        let network_address = hosts
             .last()
             .map(|host| SocketAddr::new(*host, 0).to_string());
         let socket = socket_directory
             .join(node_name(node_id))
             .with_extension("s3");
-        addresses
+        network_address
             .into_iter()
             .chain([socket.display().to_string()])
             .collect()
@@ -405,7 +405,7 @@ impl Layout {
             // Use less than the default, because all nodes share this machine's memory.
             staging: ByteSize::mib(96),
             client_listen: if direct_reads {
-                self.client_endpoints(node_id, socket_directory)
+                self.node_client_listen_option(node_id, socket_directory)
             } else {
                 Vec::new()
             },
@@ -436,7 +436,7 @@ impl Layout {
             name: Some(name.to_owned()),
             listen: listen_address.into(),
             console: self
-                .console()
+                .console_address()
                 .filter(|_| name == "gateway-1")
                 .map(Into::into),
             drain: defaults::drain(),

@@ -5,7 +5,7 @@
 //! Invariant: node ids only increase. A removed node's id is never reused, and its directory is
 //! left for the operator to delete.
 
-use super::{ClusterOptions, Layout, create_socket_dir, node_name};
+use super::{Layout, LocalClusterOptions, create_socket_dir, node_name};
 use crate::config::{self, Credentials, MetaFile, Plan};
 use crate::files::PathContext;
 use crate::log::notice;
@@ -66,7 +66,11 @@ impl Layout {
 
 /// Rejects options that contradict the existing cluster's plan or root credentials. If only the
 /// root secret key differs, prints a notice instead, because the key may have been rotated.
-pub(super) fn check_options(plan: &Plan, options: &ClusterOptions, root: &Path) -> Result<()> {
+pub(super) fn check_options_match_cluster(
+    plan: &Plan,
+    options: &LocalClusterOptions,
+    root: &Path,
+) -> Result<()> {
     let dir = root.display();
     if plan.format != 1 {
         bail!(
@@ -169,7 +173,7 @@ mod tests {
     use std::os::unix::fs::{MetadataExt, chown, symlink};
     use tenfour_report::units::ByteSize;
 
-    fn plan(cluster_id: u128) -> Plan {
+    fn sample_plan(cluster_id: u128) -> Plan {
         Plan {
             format: 1,
             cluster: format!("{cluster_id:032x}"),
@@ -186,7 +190,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().join("long".repeat(30));
         std::fs::create_dir(&root).unwrap();
-        let plan = plan(rand::random());
+        let plan = sample_plan(rand::random());
         config::write_private(&root.join("cluster.toml"), &plan).unwrap();
         assert!(counter_sockets(&root).unwrap().is_empty());
         assert!(!socket_dir(&root, &plan).exists());
@@ -194,14 +198,14 @@ mod tests {
 
     /// Simulates `sudo tenfour admin node add`.
     #[test]
-    fn files_changed_by_root_keep_their_owner() {
+    fn plan_rewritten_by_root_keeps_its_owner() {
         if !rustix::process::geteuid().is_root() {
             return eprintln!("SKIPPED: only root can change file ownership");
         }
         let dir = tempfile::tempdir().unwrap();
-        let file = dir.path().join("cluster.toml");
-        config::write_private(&file, &plan(0)).unwrap();
-        chown(&file, Some(65_534), Some(65_534)).unwrap();
+        let plan_path = dir.path().join("cluster.toml");
+        config::write_private(&plan_path, &sample_plan(0)).unwrap();
+        chown(&plan_path, Some(65_534), Some(65_534)).unwrap();
         // `add_nodes` and `remove_node` must not follow symlinks that the cluster's unprivileged
         // user has created.
         let root_owned_file = dir.path().join("root-owned");
@@ -211,7 +215,7 @@ mod tests {
         }
         assert_eq!(add_nodes(dir.path(), 1).unwrap(), [4]);
         assert!(remove_node(dir.path(), 2).unwrap());
-        let metadata = file.metadata().unwrap();
+        let metadata = plan_path.metadata().unwrap();
         assert_eq!((metadata.uid(), metadata.gid()), (65_534, 65_534));
         assert_eq!(root_owned_file.metadata().unwrap().uid(), 0);
         assert_eq!(std::fs::read_to_string(&root_owned_file).unwrap(), "secret");

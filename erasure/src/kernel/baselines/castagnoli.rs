@@ -150,7 +150,7 @@ mod tests {
 
     #[test]
     fn folded_crcs_match_a_separate_pass() {
-        let Some(kernel) = Crc32cEncoder::detect() else {
+        let Some(encoder) = Crc32cEncoder::detect() else {
             return;
         };
         for cache_lines in [1, 2, 3, 61, 256] {
@@ -162,14 +162,14 @@ mod tests {
             let data = data.each_ref().map(|shard| &shard[..]);
             let mut parity: [Vec<u8>; 4] = std::array::from_fn(|_| vec![0; cache_lines * 64]);
             let mut outputs = parity.each_mut().map(|shard| &mut shard[..]);
-            let sums = kernel.encode_block(&data, &mut outputs, 0..cache_lines * 64, false);
+            let crcs = encoder.encode_block(&data, &mut outputs, 0..cache_lines * 64, false);
             let shards = data
                 .into_iter()
                 .chain(parity.iter().map(|shard| &shard[..]));
             let expected =
                 shards.map(|shard| crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32Iscsi, shard));
             assert!(
-                expected.eq(sums),
+                expected.eq(crcs),
                 "CRC mismatch for shards of {cache_lines} cache lines"
             );
         }

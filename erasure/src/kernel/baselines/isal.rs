@@ -58,7 +58,7 @@ impl IsaL {
     fn load(
         path: &Path,
         encode_symbol: &str,
-        init_symbols: &[&str],
+        init_symbol_candidates: &[&str],
     ) -> Result<Self, IsaLLoadError> {
         let load_error = |reason: String| IsaLLoadError {
             path: path.display().to_string(),
@@ -74,7 +74,7 @@ impl IsaL {
                 .get::<EncodeDataFn>(encode_symbol)
                 .ok()
                 .map(|symbol| *symbol);
-            let mut init_functions = init_symbols
+            let mut init_functions = init_symbol_candidates
                 .iter()
                 .filter_map(|name| library.get::<InitTablesFn>(*name).ok());
             encode_data.zip(init_functions.next().map(|symbol| *symbol))
@@ -82,7 +82,7 @@ impl IsaL {
         let (encode_data, init_tables) = symbols.ok_or_else(|| {
             load_error(format!(
                 "missing symbol: the library must export {encode_symbol} and an init function ({})",
-                init_symbols.join(" or ")
+                init_symbol_candidates.join(" or ")
             ))
         })?;
         Ok(Self {

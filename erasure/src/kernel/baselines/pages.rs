@@ -16,11 +16,11 @@ pub(crate) struct Pages {
     mapping_bytes: usize,
     /// Offset of the first huge page in the mapping.
     start_offset: usize,
-    bytes: usize,
+    usable_bytes: usize,
 }
 
 impl Pages {
-    /// Maps `bytes` of zeroed memory, aligned to 2 MiB.
+    /// Maps `usable_bytes` of zeroed memory, aligned to 2 MiB.
     pub(crate) fn new(bytes: usize) -> io::Result<Self> {
         let mapping_bytes = bytes.next_multiple_of(HUGE_PAGE_BYTES) + HUGE_PAGE_BYTES;
         let protection = ProtFlags::READ | ProtFlags::WRITE;
@@ -42,7 +42,7 @@ impl Pages {
             mapping,
             mapping_bytes,
             start_offset: mapping.align_offset(HUGE_PAGE_BYTES),
-            bytes,
+            usable_bytes: bytes,
         })
     }
 }
@@ -53,14 +53,18 @@ impl Deref for Pages {
     fn deref(&self) -> &[u8] {
         // SAFETY: the slice lies within the mapping, which lives as long as `self` and is
         // initialised with zeros.
-        unsafe { std::slice::from_raw_parts(self.mapping.add(self.start_offset), self.bytes) }
+        unsafe {
+            std::slice::from_raw_parts(self.mapping.add(self.start_offset), self.usable_bytes)
+        }
     }
 }
 
 impl DerefMut for Pages {
     fn deref_mut(&mut self) -> &mut [u8] {
         // SAFETY: as in `deref`; in addition, `self` is borrowed exclusively.
-        unsafe { std::slice::from_raw_parts_mut(self.mapping.add(self.start_offset), self.bytes) }
+        unsafe {
+            std::slice::from_raw_parts_mut(self.mapping.add(self.start_offset), self.usable_bytes)
+        }
     }
 }
 

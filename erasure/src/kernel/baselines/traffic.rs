@@ -50,35 +50,35 @@ impl TrafficGenerator {
         outputs: &mut [&mut [u8]],
         non_temporal: bool,
     ) {
-        let bytes = common_length(sources, outputs);
+        let shard_bytes = common_length(sources, outputs);
         let inputs = sources.map(<[u8]>::as_ptr);
         let (output_pointers, is_aligned) = output_pointers::<gfni512::V>(outputs);
-        // SAFETY: `self` proves CPU support; all slices are `bytes` long; `&mut` rules out overlap.
+        // SAFETY: `self` proves CPU support; all slices are `shard_bytes` long; `&mut` rules out overlap.
         unsafe {
             match (self, outputs.len(), non_temporal && is_aligned) {
                 (Self::Bits256(_), 1, false) => {
-                    generate_traffic_256::<1, false>(&inputs, &output_pointers, bytes);
+                    generate_traffic_256::<1, false>(&inputs, &output_pointers, shard_bytes);
                 }
                 (Self::Bits256(_), 1, true) => {
-                    generate_traffic_256::<1, true>(&inputs, &output_pointers, bytes);
+                    generate_traffic_256::<1, true>(&inputs, &output_pointers, shard_bytes);
                 }
                 (Self::Bits256(_), 4, false) => {
-                    generate_traffic_256::<4, false>(&inputs, &output_pointers, bytes);
+                    generate_traffic_256::<4, false>(&inputs, &output_pointers, shard_bytes);
                 }
                 (Self::Bits256(_), 4, true) => {
-                    generate_traffic_256::<4, true>(&inputs, &output_pointers, bytes);
+                    generate_traffic_256::<4, true>(&inputs, &output_pointers, shard_bytes);
                 }
                 (Self::Bits512(_), 1, false) => {
-                    generate_traffic_512::<1, false>(&inputs, &output_pointers, bytes);
+                    generate_traffic_512::<1, false>(&inputs, &output_pointers, shard_bytes);
                 }
                 (Self::Bits512(_), 1, true) => {
-                    generate_traffic_512::<1, true>(&inputs, &output_pointers, bytes);
+                    generate_traffic_512::<1, true>(&inputs, &output_pointers, shard_bytes);
                 }
                 (Self::Bits512(_), 4, false) => {
-                    generate_traffic_512::<4, false>(&inputs, &output_pointers, bytes);
+                    generate_traffic_512::<4, false>(&inputs, &output_pointers, shard_bytes);
                 }
                 (Self::Bits512(_), 4, true) => {
-                    generate_traffic_512::<4, true>(&inputs, &output_pointers, bytes);
+                    generate_traffic_512::<4, true>(&inputs, &output_pointers, shard_bytes);
                 }
                 (_, output_count, _) => panic!("expected 1 or 4 outputs, got {output_count}"),
             }

@@ -133,21 +133,27 @@ impl Words for WordVector {
     }
 
     #[inline(always)]
-    unsafe fn gather_state(chains: &[Chain; LANES_MAX], word: usize) -> Self {
+    unsafe fn gather_state(stream_states: &[Chain; LANES_MAX], state_word_index: usize) -> Self {
         // SAFETY: the CPU supports the instruction set; all 16 gathered words are within the array.
         Self(unsafe {
-            _mm512_i32gather_epi32::<4>(chain_offsets(), chains.as_ptr().cast::<i32>().add(word))
+            _mm512_i32gather_epi32::<4>(
+                stream_state_offsets(),
+                stream_states.as_ptr().cast::<i32>().add(state_word_index),
+            )
         })
     }
 
     #[inline(always)]
-    unsafe fn scatter_state(self, chains: &mut [Chain; LANES_MAX], word: usize) {
+    unsafe fn scatter_state(self, stream_states: &mut [Chain; LANES_MAX], state_word_index: usize) {
         // SAFETY: the CPU supports the instruction set; all 16 scattered words are within the
         // array.
         unsafe {
             _mm512_i32scatter_epi32::<4>(
-                chains.as_mut_ptr().cast::<i32>().add(word),
-                chain_offsets(),
+                stream_states
+                    .as_mut_ptr()
+                    .cast::<i32>()
+                    .add(state_word_index),
+                stream_state_offsets(),
                 self.0,
             );
         }
@@ -156,7 +162,7 @@ impl Words for WordVector {
 
 /// Returns the offset of each stream's state in an array of `Chain`s, in words.
 #[inline(always)]
-unsafe fn chain_offsets() -> __m512i {
+unsafe fn stream_state_offsets() -> __m512i {
     // SAFETY: the CPU supports the instruction set.
     unsafe {
         let lane_indexes = _mm512_set_epi32(15, 14, 13, 12, 11, 10, 9, 8, 7, 6, 5, 4, 3, 2, 1, 0);

@@ -52,7 +52,7 @@ pub(crate) trait Kernel: Send + Sync + Debug {
 }
 
 /// The sine-derived constants (RFC 1321, 3.4).
-const SINES: [u32; 64] = [
+const SINE_CONSTANTS: [u32; 64] = [
     0xd76a_a478,
     0xe8c7_b756,
     0x2420_70db,
@@ -166,12 +166,12 @@ trait Words: Copy {
     ///
     /// # Safety
     /// The CPU must support the instruction set.
-    unsafe fn gather_state(chains: &[Chain; LANES_MAX], word: usize) -> Self;
+    unsafe fn gather_state(stream_states: &[Chain; LANES_MAX], state_word_index: usize) -> Self;
     /// The inverse of `gather_state`: writes each lane back to the MD5 state of its stream.
     ///
     /// # Safety
     /// The CPU must support the instruction set.
-    unsafe fn scatter_state(self, chains: &mut [Chain; LANES_MAX], word: usize);
+    unsafe fn scatter_state(self, stream_states: &mut [Chain; LANES_MAX], state_word_index: usize);
 }
 
 /// Two vectors used as one. This doubles the lane count, and each vector's instructions hide the
@@ -250,26 +250,26 @@ impl<W: Words> Words for Pair<W> {
     }
 
     #[inline(always)]
-    unsafe fn gather_state(chains: &[Chain; LANES_MAX], word: usize) -> Self {
-        let mut upper_chains = *chains;
-        upper_chains.rotate_left(W::LANES);
+    unsafe fn gather_state(stream_states: &[Chain; LANES_MAX], state_word_index: usize) -> Self {
+        let mut upper_states = *stream_states;
+        upper_states.rotate_left(W::LANES);
         // SAFETY: as above.
         unsafe {
             Self(
-                W::gather_state(chains, word),
-                W::gather_state(&upper_chains, word),
+                W::gather_state(stream_states, state_word_index),
+                W::gather_state(&upper_states, state_word_index),
             )
         }
     }
 
     #[inline(always)]
-    unsafe fn scatter_state(self, chains: &mut [Chain; LANES_MAX], word: usize) {
+    unsafe fn scatter_state(self, stream_states: &mut [Chain; LANES_MAX], state_word_index: usize) {
         // SAFETY: as above.
         unsafe {
-            self.0.scatter_state(chains, word);
-            chains.rotate_left(W::LANES);
-            self.1.scatter_state(chains, word);
-            chains.rotate_right(W::LANES);
+            self.0.scatter_state(stream_states, state_word_index);
+            stream_states.rotate_left(W::LANES);
+            self.1.scatter_state(stream_states, state_word_index);
+            stream_states.rotate_right(W::LANES);
         }
     }
 }
@@ -284,7 +284,7 @@ macro_rules! md5_round {
                 let [a, b, c, d] = [
                     $chain[$state_word], $chain[($state_word + 1) % 4], $chain[($state_word + 2) % 4], $chain[($state_word + 3) % 4],
                 ];
-                let sum = a.add($words[$word_index(step_index)].add(W::splat(SINES[step_index])));
+                let sum = a.add($words[$word_index(step_index)].add(W::splat(SINE_CONSTANTS[step_index])));
                 $chain[$state_word] = sum.$function(b, c, d).rotate::<$rotation, { 32 - $rotation }>().add(b);
             })*
             step += 4;
@@ -307,14 +307,14 @@ const fn round_4_word(step: usize) -> usize {
     (7 * step) % 16
 }
 
-/// Compresses `block_count` blocks of each input into the corresponding MD5 state in `chains`.
+/// Compresses `block_count` blocks of each input into the corresponding MD5 state in `stream_states`.
 ///
 /// # Safety
 /// The CPU must support the instruction set, and `64 * block_count` bytes at each of the first
 /// `W::LANES` inputs must be readable.
 #[inline(always)]
 unsafe fn advance<W: Words>(
-    chains: &mut [Chain; LANES_MAX],
+    stream_states: &mut [Chain; LANES_MAX],
     inputs: &[*const u8; LANES_MAX],
     block_count: usize,
 ) {
@@ -322,44 +322,44 @@ unsafe fn advance<W: Words>(
     // input.
     unsafe {
         let mut chain = [
-            W::gather_state(chains, 0),
-            W::gather_state(chains, 1),
-            W::gather_state(chains, 2),
-            W::gather_state(chains, 3),
+            W::gather_state(stream_states, 0),
+            W::gather_state(stream_states, 1),
+            W::gather_state(stream_states, 2),
+            W::gather_state(stream_states, 3),
         ];
         let mut block_index = 0;
         while block_index < block_count {
             let words = W::load_block(inputs, block_index * BLOCK_BYTES);
-            let previous_chain = chain;
+            let state_before_block = chain;
             md5_round!(add_f, chain, words, 0, round_1_word, 0: 7, 3: 12, 2: 17, 1: 22);
             md5_round!(add_g, chain, words, 16, round_2_word, 0: 5, 3: 9, 2: 14, 1: 20);
             md5_round!(add_h, chain, words, 32, round_3_word, 0: 4, 3: 11, 2: 16, 1: 23);
             md5_round!(add_i, chain, words, 48, round_4_word, 0: 6, 3: 10, 2: 15, 1: 21);
             chain = [
-                chain[0].add(previous_chain[0]),
-                chain[1].add(previous_chain[1]),
-                chain[2].add(previous_chain[2]),
-                chain[3].add(previous_chain[3]),
+                chain[0].add(state_before_block[0]),
+                chain[1].add(state_before_block[1]),
+                chain[2].add(state_before_block[2]),
+                chain[3].add(state_before_block[3]),
             ];
             block_index += 1;
         }
         let [a, b, c, d] = chain;
-        a.scatter_state(chains, 0);
-        b.scatter_state(chains, 1);
-        c.scatter_state(chains, 2);
-        d.scatter_state(chains, 3);
+        a.scatter_state(stream_states, 0);
+        b.scatter_state(stream_states, 1);
+        c.scatter_state(stream_states, 2);
+        d.scatter_state(stream_states, 3);
     }
 }
 
 /// Updates the MD5 state of one stream with whole blocks, like [`compress`]. Also returns the
 /// CRC-64/NVME of the stream so far, where `previous_crc` is the CRC of the bytes before `blocks`.
-pub(crate) fn compress_with_crc(chain: &mut Chain, blocks: &[u8], previous_crc: u64) -> u64 {
+pub(crate) fn compress_with_crc(md5_state: &mut Chain, blocks: &[u8], previous_crc: u64) -> u64 {
     #[cfg(target_arch = "x86_64")]
     if !blocks.is_empty() && is_x86_feature_detected!("pclmulqdq") {
         // SAFETY: the CPU supports these instructions.
-        return unsafe { with_crc::compress_and_fold_crc(chain, blocks, previous_crc) };
+        return unsafe { with_crc::compress_and_fold_crc(md5_state, blocks, previous_crc) };
     }
-    compress(chain, blocks);
+    compress(md5_state, blocks);
     crc64_combine(previous_crc, crc64(blocks), blocks.len() as u64)
 }
 
@@ -367,7 +367,7 @@ pub(crate) fn compress_with_crc(chain: &mut Chain, blocks: &[u8], previous_crc: 
 /// process the first stream's data, and their results are discarded.
 fn advance_padded_lanes(
     lane_count: usize,
-    chains: &mut [Chain],
+    stream_states: &mut [Chain],
     inputs: &[&[u8]],
     advance: impl FnOnce(&mut [Chain; LANES_MAX], &[*const u8; LANES_MAX], usize),
 ) {
@@ -381,7 +381,7 @@ fn advance_padded_lanes(
     );
     assert_eq!(
         inputs.len(),
-        chains.len(),
+        stream_states.len(),
         "each MD5 input needs exactly one state"
     );
     assert!(
@@ -392,23 +392,23 @@ fn advance_padded_lanes(
         first_input.len().is_multiple_of(BLOCK_BYTES),
         "MD5 input length is not a multiple of the block size"
     );
-    let mut lane_chains = [Chain::default(); LANES_MAX];
+    let mut lane_states = [Chain::default(); LANES_MAX];
     let mut input_pointers = [first_input.as_ptr(); LANES_MAX];
-    for ((chain, pointer), (stream_chain, input)) in lane_chains
+    for ((lane_state, pointer), (stream_state, input)) in lane_states
         .iter_mut()
         .zip(&mut input_pointers)
-        .zip(chains.iter().zip(inputs))
+        .zip(stream_states.iter().zip(inputs))
     {
-        *chain = *stream_chain;
+        *lane_state = *stream_state;
         *pointer = input.as_ptr();
     }
     advance(
-        &mut lane_chains,
+        &mut lane_states,
         &input_pointers,
         first_input.len() / BLOCK_BYTES,
     );
-    for (stream_chain, chain) in chains.iter_mut().zip(lane_chains) {
-        *stream_chain = chain;
+    for (stream_state, lane_state) in stream_states.iter_mut().zip(lane_states) {
+        *stream_state = lane_state;
     }
 }
 

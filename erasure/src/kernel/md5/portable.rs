@@ -132,21 +132,21 @@ impl<const N: usize> Words for Lanes<N> {
     }
 
     #[inline(always)]
-    unsafe fn gather_state(chains: &[Chain; LANES_MAX], word: usize) -> Self {
+    unsafe fn gather_state(stream_states: &[Chain; LANES_MAX], state_word_index: usize) -> Self {
         let mut words = [0; N];
         let mut lane = 0;
         while lane < N {
-            words[lane] = chains[lane][word];
+            words[lane] = stream_states[lane][state_word_index];
             lane += 1;
         }
         Self(words)
     }
 
     #[inline(always)]
-    unsafe fn scatter_state(self, chains: &mut [Chain; LANES_MAX], word: usize) {
+    unsafe fn scatter_state(self, stream_states: &mut [Chain; LANES_MAX], state_word_index: usize) {
         let mut lane = 0;
         while lane < N {
-            chains[lane][word] = self.0[lane];
+            stream_states[lane][state_word_index] = self.0[lane];
             lane += 1;
         }
     }
@@ -156,11 +156,13 @@ kernel!(Portable4, "portable", WordVector, WordVector, min_streams 3);
 
 /// Runs the MD5 compression function over the whole 64-byte blocks of `input`, and ignores any
 /// remainder.
-pub(crate) fn compress(chain: &mut Chain, input: &[u8]) {
-    let mut chains = [*chain; LANES_MAX];
+pub(crate) fn compress(md5_state: &mut Chain, input: &[u8]) {
+    let mut lane_states = [*md5_state; LANES_MAX];
     let inputs = [input.as_ptr(); LANES_MAX];
     // SAFETY: uses only portable instructions, and the block count is derived from the length of
     // `input`.
-    unsafe { super::advance::<Lanes<1>>(&mut chains, &inputs, input.len() / super::BLOCK_BYTES) };
-    *chain = chains[0];
+    unsafe {
+        super::advance::<Lanes<1>>(&mut lane_states, &inputs, input.len() / super::BLOCK_BYTES);
+    }
+    *md5_state = lane_states[0];
 }

@@ -21,12 +21,12 @@ const FOLD_BYTES: usize = size_of::<__m128i>();
 /// The CPU must support PCLMULQDQ.
 #[target_feature(enable = "pclmulqdq")]
 pub(super) unsafe fn compress_and_fold_crc(
-    chain: &mut Chain,
+    md5_state: &mut Chain,
     input: &[u8],
     previous_crc: u64,
 ) -> u64 {
     const FOLD_CONSTANTS: [i64; 2] = fold_constants(128);
-    let mut chains = [*chain; LANES_MAX];
+    let mut lane_states = [*md5_state; LANES_MAX];
     let fold_constant_vector = _mm_set_epi64x(FOLD_CONSTANTS[1], FOLD_CONSTANTS[0]);
     // To continue the previous CRC, XOR it into the first bytes of the input.
     let (mut crc_state, mut initial_crc) = (
@@ -35,7 +35,7 @@ pub(super) unsafe fn compress_and_fold_crc(
     );
     for block in input.chunks_exact(BLOCK_BYTES) {
         // SAFETY: the MD5 code uses only portable instructions, and the block has 64 bytes.
-        unsafe { advance::<Lanes<1>>(&mut chains, &[block.as_ptr(); LANES_MAX], 1) };
+        unsafe { advance::<Lanes<1>>(&mut lane_states, &[block.as_ptr(); LANES_MAX], 1) };
         for chunk in block.chunks_exact(FOLD_BYTES) {
             // SAFETY: the chunk has 16 bytes, and the load needs no alignment.
             let data = unsafe { _mm_loadu_si128(chunk.as_ptr().cast()) };
@@ -48,7 +48,7 @@ pub(super) unsafe fn compress_and_fold_crc(
             initial_crc = _mm_setzero_si128();
         }
     }
-    *chain = chains[0];
+    *md5_state = lane_states[0];
     // SAFETY: guaranteed by the caller.
     unsafe { reduce_to_crc(crc_state) }
 }

@@ -34,13 +34,13 @@ const fn multiply_by_x_power(mut value: u64, power: i32) -> u64 {
     value
 }
 
-const POLYNOMIAL_ONE: u64 = 1 << 63;
+const REFLECTED_ONE: u64 = 1 << 63;
 
 /// Returns the factors that advance the two halves of a 128-bit lane by `bits` bits.
 pub(in crate::kernel) const fn fold_constants(bits: i32) -> [i64; 2] {
     [
-        multiply_by_x_power(POLYNOMIAL_ONE, bits + 64 - 1).cast_signed(),
-        multiply_by_x_power(POLYNOMIAL_ONE, bits - 1).cast_signed(),
+        multiply_by_x_power(REFLECTED_ONE, bits + 64 - 1).cast_signed(),
+        multiply_by_x_power(REFLECTED_ONE, bits - 1).cast_signed(),
     ]
 }
 
@@ -82,7 +82,7 @@ pub(in crate::kernel) unsafe fn reduce_to_crc(folded_state: __m128i) -> u64 {
         let [first_half, second_half] = split_halves(folded_state);
         let [carry, low] = carryless_multiply(
             first_half,
-            const { multiply_by_x_power(POLYNOMIAL_ONE, 2 * 64 - 1) },
+            const { multiply_by_x_power(REFLECTED_ONE, 2 * 64 - 1) },
         );
         let high = carry ^ second_half;
         let quotient = high ^ (carryless_multiply(high, BARRETT_QUOTIENT)[0] << 1);

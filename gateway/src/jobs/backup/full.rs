@@ -49,7 +49,10 @@ impl FullBackupTask {
     ///
     /// Letting the slow backup continue would leave the cluster without new backups until it
     /// completed. Even then, it could not serve as the base of later incremental backups.
-    pub(super) fn cancel_if_blocking(&mut self, can_take_incremental: bool) -> Option<u64> {
+    pub(super) fn cancel_if_blocking_other_backups(
+        &mut self,
+        can_take_incremental: bool,
+    ) -> Option<u64> {
         let is_blocking = self.is_throttled && !can_take_incremental && self.is_running();
         is_blocking.then(|| std::mem::take(self).number())
     }
@@ -76,12 +79,12 @@ mod tests {
             });
             tokio::task::yield_now().await;
             assert_eq!(
-                full_backup.cancel_if_blocking(true),
+                full_backup.cancel_if_blocking_other_backups(true),
                 None,
                 "the backup must keep running while incremental backups are possible"
             );
             assert_eq!(
-                full_backup.cancel_if_blocking(false),
+                full_backup.cancel_if_blocking_other_backups(false),
                 is_throttled.then_some(7)
             );
             tokio::task::yield_now().await;

@@ -5,7 +5,7 @@
 //! after a loss of the metadata: the object's new version is not in the backup, and its old data
 //! would have been garbage collected.
 //!
-//! A dedicated lease ([`BACKUP_HOLDER`]) therefore acts as a reader that started before the
+//! A dedicated lease ([`BACKUP_LEASE_HOLDER`]) therefore acts as a reader that started before the
 //! snapshot. The lease has a watermark in each metadata group, a log index: only data that was
 //! replaced or deleted before it may be collected. When another backup completes, the watermarks
 //! advance to that backup's log indexes.
@@ -18,7 +18,7 @@
 
 use crate::gateway::Gateway;
 use tenfour_metadata_client::MetadataError;
-use tenfour_metadata_client::api::backup::BACKUP_HOLDER;
+use tenfour_metadata_client::api::backup::BACKUP_LEASE_HOLDER;
 use tenfour_metadata_client::api::cluster::ClusterSuccess;
 use tenfour_metadata_client::api::{
     BackupInfo, ClusterCommand, ClusterQuery, ClusterResponse, Envelope, IndexCommand, Watermark,
@@ -30,7 +30,7 @@ use tenfour_types::{ConfigVersion, LeaseId, MetaGroupId};
 pub(super) struct BackupHold {
     lease: Option<LeaseId>,
     /// Number of the backup to which the watermark was last advanced.
-    backup_number: u64,
+    advanced_to_backup: u64,
 }
 
 impl BackupHold {
@@ -43,7 +43,7 @@ impl BackupHold {
         let Some(lease) = self.find_live_lease(gateway).await? else {
             return Ok(());
         };
-        if self.backup_number != newest_backup.number {
+        if self.advanced_to_backup != newest_backup.number {
             let group_positions = newest_backup
                 .applied
                 .iter()
@@ -51,7 +51,7 @@ impl BackupHold {
             for (group, applied_index) in group_positions {
                 release_data_replaced_before(gateway, lease, *group, *applied_index).await?;
             }
-            self.backup_number = newest_backup.number;
+            self.advanced_to_backup = newest_backup.number;
         }
         Ok(())
     }
@@ -77,13 +77,13 @@ impl BackupHold {
         gateway: &Gateway,
     ) -> Result<Option<LeaseId>, MetadataError> {
         if let Some(lease) = self.lease
-            && is_alive(gateway, lease).await?
+            && check_and_renew_lease(gateway, lease).await?
         {
             return Ok(Some(lease));
         }
         *self = Self {
             lease: find_backup_lease(gateway).await?,
-            backup_number: 0,
+            advanced_to_backup: 0,
         };
         Ok(self.lease)
     }
@@ -97,12 +97,12 @@ impl BackupHold {
 /// collected. The next backup is not affected.
 pub(super) async fn acquire(gateway: &Gateway) -> Result<(), MetadataError> {
     if let Some(lease) = find_backup_lease(gateway).await?
-        && is_alive(gateway, lease).await?
+        && check_and_renew_lease(gateway, lease).await?
     {
         return Ok(());
     }
     let command = ClusterCommand::GrantLease {
-        holder: BACKUP_HOLDER.to_owned(),
+        holder: BACKUP_LEASE_HOLDER.to_owned(),
     };
     match gateway.metadata().cluster_command(command).await? {
         Ok(ClusterSuccess::Lease(_)) => Ok(()),
@@ -113,7 +113,7 @@ pub(super) async fn acquire(gateway: &Gateway) -> Result<(), MetadataError> {
 }
 
 /// Returns whether the lease is alive. The query also renews the lease.
-async fn is_alive(gateway: &Gateway, lease: LeaseId) -> Result<bool, MetadataError> {
+async fn check_and_renew_lease(gateway: &Gateway, lease: LeaseId) -> Result<bool, MetadataError> {
     let response = gateway
         .metadata()
         .cluster_query(ClusterQuery::LeaseAlive { lease })

@@ -9,7 +9,7 @@
 use super::BackupError;
 use super::full::FullBackupTask;
 use super::hold::BackupHold;
-use super::series::{Series, load_lost_disks};
+use super::series::{SeriesStatus, load_lost_disks};
 use crate::gateway::Gateway;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -28,14 +28,14 @@ const POLL_INTERVAL_RANGE: (Duration, Duration) =
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// After this many backup intervals without a new backup, the deleted data that is retained for the
 /// newest backup is released.
-const HOLD_INTERVAL_COUNT: u32 = 6;
+const HOLD_MAX_INTERVALS: u32 = 6;
 /// A full backup's timeout is multiplied by the number of consecutive attempts that did not
 /// complete, up to this factor. With a fixed timeout, a backup that is slower than expected would
 /// never complete.
 const TIMEOUT_FACTOR_MAX: u32 = 8;
 /// Lowest expected backup rate, in bytes per second. Used to compute how long to wait for another
 /// gateway's backup to finish.
-const MIN_BYTES_PER_SECOND: u64 = 20 << 20;
+const EXPECTED_BACKUP_RATE_MIN: u64 = 20 << 20;
 
 /// How long the deleted data that a manual backup references is retained, if automatic backups are
 /// disabled.
@@ -51,7 +51,7 @@ impl Drop for BackupScheduler {
 }
 
 impl Gateway {
-    /// Starts a task that takes a metadata backup about every `interval`. With a zero interval, the
+    /// Starts a task that takes a metadata backup about every `backup_interval`. With a zero interval, the
     /// task only manages the data held for manual backups. Each backup stays restorable for at
     /// least `retention`, unless that would require keeping too many full backups.
     pub fn schedule_backups(&self, interval: Duration, retention: Duration) -> BackupScheduler {
@@ -64,7 +64,7 @@ impl Gateway {
                 if is_enabled {
                     interval
                 } else {
-                    MANUAL_BACKUP_HOLD_DURATION / HOLD_INTERVAL_COUNT
+                    MANUAL_BACKUP_HOLD_DURATION / HOLD_MAX_INTERVALS
                 }
                 .scaled(),
                 Instant::now(),
@@ -96,7 +96,7 @@ struct SchedulerTask {
 
 /// The progress of backups as this gateway has observed it, timed by its own clock.
 struct ObservedBackups {
-    interval: Duration,
+    backup_interval: Duration,
     /// The most recently allocated backup number, and when it was first observed.
     last_started: (u64, Instant),
     /// The number of the newest complete backup, and when it was first observed.
@@ -126,7 +126,7 @@ impl SchedulerTask {
                 sleep(space_check_interval.min(next_poll_at - Instant::now())).await;
                 self.release_hold_if_disk_full().await;
             }
-            let series = match Series::read(&self.gateway, self.retention).await {
+            let series = match SeriesStatus::read(&self.gateway, self.retention).await {
                 Ok(series) => series,
                 Err(error) => {
                     tracing::warn!(%error, "failed to determine the age of the metadata backup");
@@ -142,10 +142,10 @@ impl SchedulerTask {
                 continue;
             }
             if series.supports_increments {
-                self.back_up_in_series(&series).await;
+                self.take_due_backups(&series).await;
             } else if self
                 .observed_backups
-                .is_due(&series.state.backups, Instant::now())
+                .is_backup_due(&series.state.backups, Instant::now())
             {
                 let result = self
                     .gateway
@@ -158,7 +158,7 @@ impl SchedulerTask {
 
     /// Takes an incremental backup if one is due, and starts a full backup in the background if one
     /// is needed.
-    async fn back_up_in_series(&mut self, series: &Series) {
+    async fn take_due_backups(&mut self, series: &SeriesStatus) {
         while let Some((backup_number, failure)) = self.full_backup.try_join() {
             self.handle_backup_result(backup_number, failure);
         }
@@ -167,7 +167,7 @@ impl SchedulerTask {
             backups.newest().map(|backup| backup.number),
             self.can_take_incremental(series),
         );
-        if can_take_incremental && self.observed_backups.is_due(backups, Instant::now()) {
+        if can_take_incremental && self.observed_backups.is_backup_due(backups, Instant::now()) {
             match self.gateway.back_up_incremental(series).await {
                 Ok(Some(_)) => {}
                 // The newest backup is not a usable base, so a full backup is needed, unless
@@ -177,7 +177,10 @@ impl SchedulerTask {
             }
             return;
         }
-        if let Some(number) = self.full_backup.cancel_if_blocking(can_take_incremental) {
+        if let Some(number) = self
+            .full_backup
+            .cancel_if_blocking_other_backups(can_take_incremental)
+        {
             tracing::info!(
                 number,
                 "restarting the full metadata backup: the one in progress cannot serve as a base \
@@ -202,11 +205,11 @@ impl SchedulerTask {
             let (gateway, retention) = (self.gateway.clone(), self.retention);
             self.full_backup =
                 FullBackupTask::start(can_take_incremental, |started_number| async move {
-                    let series = Series::read(&gateway, retention).await?;
+                    let series = SeriesStatus::read(&gateway, retention).await?;
                     gateway
                         .back_up_full(
                             &series,
-                            Some(series.rate_limit(can_take_incremental)),
+                            Some(series.full_backup_rate_limit(can_take_incremental)),
                             &started_number,
                         )
                         .await
@@ -215,7 +218,7 @@ impl SchedulerTask {
     }
 
     /// Whether the next backup can be incremental, as far as this gateway knows.
-    fn can_take_incremental(&self, series: &Series) -> bool {
+    fn can_take_incremental(&self, series: &SeriesStatus) -> bool {
         let base_number = series
             .increment_base()
             .map(|(newest_backup, _)| newest_backup.number);
@@ -233,9 +236,9 @@ impl SchedulerTask {
     }
 
     /// Advances the backup hold to the newest backup, or releases the hold if that backup is older
-    /// than `HOLD_INTERVAL_COUNT` intervals. If no backup has ever completed, the hold that the
+    /// than `HOLD_MAX_INTERVALS` intervals. If no backup has ever completed, the hold that the
     /// failed attempts left behind is released after the same period.
-    async fn update_backup_hold(&mut self, series: &Series) {
+    async fn update_backup_hold(&mut self, series: &SeriesStatus) {
         let (now, backups) = (Instant::now(), &series.state.backups);
         let is_newest_recent = self.observed_backups.is_newest_backup_recent(now);
         let is_in_progress = self.observed_backups.is_backup_in_progress(backups, now)
@@ -294,7 +297,7 @@ impl ObservedBackups {
     fn new(interval: Duration, now: Instant) -> Self {
         let (last_started, newest_complete, last_full_started) = ((0, now), (0, now), (0, now));
         Self {
-            interval,
+            backup_interval: interval,
             last_started,
             newest_complete,
             last_full_started,
@@ -305,7 +308,8 @@ impl ObservedBackups {
     }
 
     fn poll_interval(&self) -> Duration {
-        (self.interval / POLLS_PER_INTERVAL).clamp(POLL_INTERVAL_RANGE.0, POLL_INTERVAL_RANGE.1)
+        (self.backup_interval / POLLS_PER_INTERVAL)
+            .clamp(POLL_INTERVAL_RANGE.0, POLL_INTERVAL_RANGE.1)
     }
 
     /// Records a failure of this gateway's own attempt, and increases the backoff.
@@ -313,7 +317,7 @@ impl ObservedBackups {
         self.last_failed_number = backup_number;
         let backoff = (self.backoff.0 * 2)
             .max(self.poll_interval())
-            .min(self.interval);
+            .min(self.backup_interval);
         self.backoff = (backoff, now + backoff);
     }
 
@@ -348,11 +352,12 @@ impl ObservedBackups {
     /// Whether some gateway appears to be storing a full backup.
     fn is_full_backup_in_progress(
         &self,
-        series: &Series,
+        series: &SeriesStatus,
         can_take_incremental: bool,
         now: Instant,
     ) -> bool {
-        let timeout = self.interval + series.full_backup_timeout(can_take_incremental).scaled();
+        let timeout =
+            self.backup_interval + series.full_backup_timeout(can_take_incremental).scaled();
         let is_within_timeout = now - self.last_full_started.1
             < timeout * self.full_backup_attempts.clamp(1, TIMEOUT_FACTOR_MAX);
         series.state.is_full_in_progress()
@@ -362,14 +367,15 @@ impl ObservedBackups {
 
     /// Whether the newest complete backup is recent enough for its data to be held.
     fn is_newest_backup_recent(&self, now: Instant) -> bool {
-        now - self.newest_complete.1 < self.interval * HOLD_INTERVAL_COUNT
+        now - self.newest_complete.1 < self.backup_interval * HOLD_MAX_INTERVALS
     }
 
     /// Whether some gateway appears to be taking a backup. The timeout scales with the size of the
     /// last backup.
     fn is_backup_in_progress(&self, backups: &Backups, now: Instant) -> bool {
         let bytes = backups.newest().map_or(0, |backup| backup.bytes);
-        let timeout = self.interval + Duration::from_secs(bytes / MIN_BYTES_PER_SECOND).scaled();
+        let timeout =
+            self.backup_interval + Duration::from_secs(bytes / EXPECTED_BACKUP_RATE_MIN).scaled();
         // Ignore an unfinished full backup: it is slow, and does not block incremental ones.
         let is_unfinished = backups.last_started > backups.highest_number()
             && backups.last_started != self.last_full_started.0;
@@ -379,14 +385,14 @@ impl ObservedBackups {
     }
 
     /// Whether the next backup is due.
-    fn is_due(&self, backups: &Backups, now: Instant) -> bool {
+    fn is_backup_due(&self, backups: &Backups, now: Instant) -> bool {
         if self.is_backup_in_progress(backups, now) || !self.is_backoff_over(now) {
             return false;
         }
         let age_ms = backups
             .newest()
             .map(|backup| now_ms().abs_diff(backup.taken_ms));
-        age_ms.is_none_or(|age_ms| u128::from(age_ms) >= self.interval.as_millis())
+        age_ms.is_none_or(|age_ms| u128::from(age_ms) >= self.backup_interval.as_millis())
     }
 }
 
@@ -419,11 +425,12 @@ mod tests {
                 ObservedBackups::new(INTERVAL, start_time),
             );
             observed_backups.observe(&backups, start_time);
-            assert!(!observed_backups.is_due(&backups, start_time));
+            assert!(!observed_backups.is_backup_due(&backups, start_time));
             assert!(
-                !observed_backups.is_due(&backups, start_time + Duration::from_secs(hours * 3600))
+                !observed_backups
+                    .is_backup_due(&backups, start_time + Duration::from_secs(hours * 3600))
             );
-            assert!(observed_backups.is_due(
+            assert!(observed_backups.is_backup_due(
                 &backups,
                 start_time + Duration::from_secs(hours * 7200 + 600)
             ));
@@ -441,7 +448,7 @@ mod tests {
                 backup_series.full.last_started,
             ) = (attempt, attempt);
             observed_backups.observe_full_backups(&backup_series, start_time);
-            let series = Series {
+            let series = SeriesStatus {
                 state: backup_series.clone(),
                 supports_increments: true,
                 retention: Duration::ZERO,
@@ -468,18 +475,20 @@ mod tests {
             let backups = backups_with(number, 1 << 20);
             observed_backups.observe(&backups, now);
             assert!(
-                !observed_backups.is_due(&backups, now),
+                !observed_backups.is_backup_due(&backups, now),
                 "no backup is due while another gateway may be taking one"
             );
             observed_backups.record_failure(number, now);
             let backoff = Duration::from_secs(minutes * 60);
-            assert!(!observed_backups.is_due(&backups, now + backoff - Duration::from_secs(1)));
+            assert!(
+                !observed_backups.is_backup_due(&backups, now + backoff - Duration::from_secs(1))
+            );
             now += backoff;
-            assert!(observed_backups.is_due(&backups, now));
+            assert!(observed_backups.is_backup_due(&backups, now));
         }
         observed_backups.observe(&backups_with(11, 1 << 20), now);
         assert!(
-            !observed_backups.is_due(&backups_with(11, 1 << 20), now),
+            !observed_backups.is_backup_due(&backups_with(11, 1 << 20), now),
             "another gateway is taking a backup"
         );
     }

@@ -4,12 +4,12 @@
 //! continue meanwhile. Once a full backup completes, a restore starts from it, and applies the
 //! increments whose snapshots are newer than its own.
 
-use super::backup_positions;
+use super::backup_log_indexes;
 use crate::gateway::Gateway;
 use std::time::Duration;
 use tenfour_metadata_client::api::backup::{BackupInfo, BackupSeries, FullBackup};
 use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
-use tenfour_metadata_client::{LogPositions, MetadataError};
+use tenfour_metadata_client::{GroupLogIndexes, MetadataError};
 use tenfour_placement::NodeState;
 use tenfour_types::DiskId;
 use tenfour_types::level::INCREMENTAL_BACKUPS_LEVEL;
@@ -32,7 +32,7 @@ const FULL_BACKUP_RATE_MIN: u64 = 8 << 20;
 const URGENT_FULL_BACKUP_RATE: u64 = 64 << 20;
 
 /// The metadata service's list of backups, and the settings needed to plan the next one.
-pub(super) struct Series {
+pub(super) struct SeriesStatus {
     pub(super) state: BackupSeries,
     /// Whether incremental backups are supported (cluster feature level 3 and later).
     pub(super) supports_increments: bool,
@@ -40,7 +40,7 @@ pub(super) struct Series {
     pub(super) retention: Duration,
 }
 
-impl Series {
+impl SeriesStatus {
     pub(super) async fn read(
         gateway: &Gateway,
         retention: Duration,
@@ -74,13 +74,13 @@ impl Series {
 
     /// If an increment can build on the newest backup, returns that backup and its log position in
     /// each metadata group other than group 0.
-    pub(super) fn increment_base(&self) -> Option<(&BackupInfo, LogPositions)> {
+    pub(super) fn increment_base(&self) -> Option<(&BackupInfo, GroupLogIndexes)> {
         let newest_backup = self
             .state
             .backups
             .newest()
             .filter(|_| self.state.full.series != 0)?;
-        Some((newest_backup, backup_positions(newest_backup)))
+        Some((newest_backup, backup_log_indexes(newest_backup)))
             .filter(|(_, positions)| !positions.is_empty())
     }
 
@@ -113,7 +113,7 @@ impl Series {
 
     /// Returns the rate limit of a full backup in bytes per second, which depends on whether
     /// increments continue meanwhile.
-    pub(super) fn rate_limit(&self, can_take_incremental: bool) -> u64 {
+    pub(super) fn full_backup_rate_limit(&self, can_take_incremental: bool) -> u64 {
         match self.newest_full_backup() {
             Some(full_backup) if can_take_incremental => {
                 (full_backup.bytes / FULL_TARGET_DURATION.as_secs()).max(FULL_BACKUP_RATE_MIN)
@@ -137,7 +137,7 @@ impl Series {
         let bytes = self
             .newest_full_backup()
             .map_or_else(largest_backup_bytes, |full_backup| full_backup.bytes);
-        Duration::from_secs(2 * bytes / self.rate_limit(can_take_incremental))
+        Duration::from_secs(2 * bytes / self.full_backup_rate_limit(can_take_incremental))
     }
 }
 
@@ -173,7 +173,7 @@ mod tests {
     use tenfour_types::MetaGroupId;
 
     /// Builds a series with one full backup and increments of the given sizes.
-    fn test_series(full_bytes: u64, increment_sizes: &[u64]) -> Series {
+    fn test_series(full_bytes: u64, increment_sizes: &[u64]) -> SeriesStatus {
         let applied = vec![(MetaGroupId(0), 3), (MetaGroupId(1), 30)];
         let to_backup_info = |(number, bytes)| BackupInfo {
             number,
@@ -209,7 +209,7 @@ mod tests {
             },
             full: full_backups,
         };
-        Series {
+        SeriesStatus {
             state: backup_series,
             supports_increments: true,
             retention: Duration::ZERO,
@@ -235,11 +235,11 @@ mod tests {
         let (newest_backup, positions) = series.increment_base().unwrap();
         assert_eq!(
             (newest_backup.number, positions),
-            (2, LogPositions::from([(MetaGroupId(1), 30)]))
+            (2, GroupLogIndexes::from([(MetaGroupId(1), 30)]))
         );
         assert_eq!(
             (
-                series.rate_limit(true),
+                series.full_backup_rate_limit(true),
                 series.full_backup_timeout(true).as_secs() / 3600
             ),
             (FULL_BACKUP_RATE_MIN, 4)

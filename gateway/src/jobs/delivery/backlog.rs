@@ -5,7 +5,7 @@
 use super::rejections::RejectedEvents;
 use std::collections::BTreeSet;
 use std::time::Duration;
-use tenfour_metadata_client::api::index::Backlog;
+use tenfour_metadata_client::api::index::EventBacklog;
 use tenfour_types::Scaled as _;
 use tokio::time::Instant;
 
@@ -32,9 +32,9 @@ pub(super) struct BacklogState {
     delivered_below: u64,
     last_progress_at: Instant,
     /// Whether this gateway was the last to advance the backlog.
-    is_delivering_gateway: bool,
+    made_last_progress: bool,
     /// Whether this gateway is currently delivering a page of events.
-    pub(super) is_running: bool,
+    pub(super) is_attempt_running: bool,
     /// Sequence numbers of the events that were delivered although an earlier event failed.
     pub(super) delivered_out_of_order: BTreeSet<u64>,
     pub(super) rejections: RejectedEvents,
@@ -43,12 +43,12 @@ pub(super) struct BacklogState {
 }
 
 impl BacklogState {
-    pub(super) fn new(backlog: &Backlog, now: Instant) -> Self {
+    pub(super) fn new(backlog: &EventBacklog, now: Instant) -> Self {
         Self {
             delivered_below: backlog.delivered_below,
             last_progress_at: now,
-            is_delivering_gateway: false,
-            is_running: false,
+            made_last_progress: false,
+            is_attempt_running: false,
             delivered_out_of_order: BTreeSet::new(),
             rejections: RejectedEvents::default(),
             backoff: Duration::ZERO,
@@ -57,12 +57,12 @@ impl BacklogState {
     }
 
     /// Records progress made by another gateway.
-    pub(super) fn observe(&mut self, backlog: &Backlog, now: Instant) {
-        if !self.is_running && backlog.delivered_below > self.delivered_below {
+    pub(super) fn observe_progress(&mut self, backlog: &EventBacklog, now: Instant) {
+        if !self.is_attempt_running && backlog.delivered_below > self.delivered_below {
             (
                 self.delivered_below,
                 self.last_progress_at,
-                self.is_delivering_gateway,
+                self.made_last_progress,
             ) = (backlog.delivered_below, now, false);
             self.delivered_out_of_order.clear();
             self.rejections.trim_below(backlog.delivered_below);
@@ -71,12 +71,12 @@ impl BacklogState {
 
     /// Records the result of this gateway's delivery attempt.
     pub(super) fn record_attempt(&mut self, delivered_below: u64, has_failed: bool, now: Instant) {
-        self.is_running = false;
+        self.is_attempt_running = false;
         if delivered_below > self.delivered_below {
             (
                 self.delivered_below,
                 self.last_progress_at,
-                self.is_delivering_gateway,
+                self.made_last_progress,
             ) = (delivered_below, now, true);
             self.backoff = Duration::ZERO;
         }
@@ -95,7 +95,7 @@ impl BacklogState {
         now: Instant,
     ) -> BacklogAction {
         let stall_duration = now - self.last_progress_at;
-        if self.is_running || now < self.retry_at {
+        if self.is_attempt_running || now < self.retry_at {
             BacklogAction::Wait
         } else if !is_target_configured {
             if stall_duration > ABANDONED_BACKLOG_RETENTION.scaled() {
@@ -104,7 +104,7 @@ impl BacklogState {
                 BacklogAction::Wait
             }
         } else if rank == 0
-            || self.is_delivering_gateway
+            || self.made_last_progress
             || stall_duration > TAKEOVER_TIMEOUT.scaled() * rank
         {
             BacklogAction::Deliver
@@ -118,11 +118,11 @@ impl BacklogState {
 mod tests {
     use super::*;
 
-    fn backlog(delivered_below: u64) -> Backlog {
-        Backlog {
+    fn backlog(delivered_below: u64) -> EventBacklog {
+        EventBacklog {
             pending: 9,
             delivered_below,
-            ..Backlog::default()
+            ..EventBacklog::default()
         }
     }
 
@@ -139,16 +139,16 @@ mod tests {
             [1, 2].map(|rank| state.next_action(rank, true, time_at(61))),
             [BacklogAction::Deliver, BacklogAction::Wait]
         );
-        state.is_running = true;
+        state.is_attempt_running = true;
         assert_eq!(state.next_action(1, true, time_at(61)), BacklogAction::Wait);
         state.record_attempt(9, false, time_at(62));
-        state.observe(&backlog(9), time_at(62));
+        state.observe_progress(&backlog(9), time_at(62));
         assert_eq!(
             state.next_action(1, true, time_at(62)),
             BacklogAction::Deliver,
             "the gateway that took over continues"
         );
-        state.observe(&backlog(12), time_at(63));
+        state.observe_progress(&backlog(12), time_at(63));
         assert_eq!(
             state.next_action(1, true, time_at(63)),
             BacklogAction::Wait,

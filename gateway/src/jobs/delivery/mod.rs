@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tenfour_metadata_client::api::index::{Backlog, Event, EventPage};
+use tenfour_metadata_client::api::index::{Event, EventBacklog, EventPage};
 use tenfour_metadata_client::api::{
     ClusterQuery, ClusterResponse, Envelope, IndexCommand, IndexQuery, IndexResponse,
 };
@@ -46,7 +46,7 @@ const LIVE_GATEWAYS_TTL: Duration = Duration::from_secs(10);
 /// A gateway that has sent no heartbeat for this long is considered dead.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(45);
 /// Number of events that are read from a backlog, and delivered, as one page.
-const PAGE_SIZE: u32 = 500;
+const EVENTS_PER_PAGE: u32 = 500;
 /// Number of lanes per backlog. Lanes send concurrently, but each sends one event at a time. Events
 /// for the same key use the same lane, which keeps them in order.
 const LANE_COUNT: usize = 16;
@@ -66,7 +66,7 @@ impl Gateway {
         let delivery = DeliveryTask {
             gateway: self.clone(),
             backlogs: HashMap::new(),
-            jobs: JoinSet::new(),
+            page_deliveries: JoinSet::new(),
             live_gateways: (None, Vec::new()),
         };
         EventDelivery(tokio::spawn(delivery.run()))
@@ -81,7 +81,7 @@ struct DeliveryTask {
     /// State of the non-empty backlogs.
     backlogs: HashMap<BacklogId, BacklogState>,
     /// Page deliveries in progress, at most one per backlog.
-    jobs: JoinSet<(BacklogId, PageOutcome)>,
+    page_deliveries: JoinSet<(BacklogId, PageOutcome)>,
     /// The time of the last refresh, and the leases of the live gateways at that time.
     live_gateways: (Option<Instant>, Vec<LeaseId>),
 }
@@ -114,7 +114,7 @@ impl DeliveryTask {
             }
             while Instant::now() < next_poll_at {
                 tokio::select! {
-                    Some(join_result) = self.jobs.join_next() => {
+                    Some(join_result) = self.page_deliveries.join_next() => {
                         // After a full page, poll again immediately.
                         if self.record_outcome(join_result.ok()) { break }
                     }
@@ -172,13 +172,13 @@ impl DeliveryTask {
         }
         if last_error.is_none() {
             self.backlogs
-                .retain(|id, state| state.is_running || pending_backlogs.contains_key(id));
+                .retain(|id, state| state.is_attempt_running || pending_backlogs.contains_key(id));
         }
         if !pending_backlogs.is_empty() {
             self.refresh_live_gateways().await?;
         }
         for (backlog_id, backlog) in pending_backlogs {
-            self.start_delivery(backlog_id, backlog);
+            self.start_page_if_due(backlog_id, backlog);
         }
         last_error.map_or(Ok(()), Err)
     }
@@ -217,13 +217,13 @@ impl DeliveryTask {
 
     /// Starts delivering a page of a backlog if it is this gateway's turn, or discarding a page if
     /// the backlog's event target no longer exists.
-    fn start_delivery(&mut self, backlog_id: BacklogId, backlog: Backlog) {
+    fn start_page_if_due(&mut self, backlog_id: BacklogId, backlog: EventBacklog) {
         let now = Instant::now();
         let state = self
             .backlogs
             .entry(backlog_id.clone())
             .or_insert_with(|| BacklogState::new(&backlog, now));
-        state.observe(&backlog, now);
+        state.observe_progress(&backlog, now);
         let own_rank = rendezvous_rank(
             &self.live_gateways.1,
             self.gateway.lease().id(),
@@ -236,17 +236,17 @@ impl DeliveryTask {
         if action != BacklogAction::Deliver && !is_abandoned {
             return;
         }
-        state.is_running = true;
+        state.is_attempt_running = true;
         let (gateway, delivered_out_of_order) = (
             self.gateway.clone(),
             std::mem::take(&mut state.delivered_out_of_order),
         );
         let rejections = std::mem::take(&mut state.rejections);
-        self.jobs.spawn(async move {
+        self.page_deliveries.spawn(async move {
             let worker = PageWorker {
                 gateway: &gateway,
                 group: backlog_id.0,
-                target: &backlog_id.1,
+                event_target: &backlog_id.1,
             };
             let outcome = if is_abandoned {
                 worker.discard(&backlog).await
@@ -281,10 +281,11 @@ fn rendezvous_rank(
     own_lease: LeaseId,
     (group, target): &BacklogId,
 ) -> u32 {
-    let weight = |lease: LeaseId| xxh3_64(format!("{} {} {target}", lease.0, group.0).as_bytes());
-    let higher_ranked_gateways = live_gateways
-        .iter()
-        .filter(|lease| **lease != own_lease && weight(**lease) < weight(own_lease));
+    let rendezvous_hash =
+        |lease: LeaseId| xxh3_64(format!("{} {} {target}", lease.0, group.0).as_bytes());
+    let higher_ranked_gateways = live_gateways.iter().filter(|lease| {
+        **lease != own_lease && rendezvous_hash(**lease) < rendezvous_hash(own_lease)
+    });
     u32::try_from(higher_ranked_gateways.count()).unwrap_or(u32::MAX)
 }
 
@@ -322,7 +323,7 @@ async fn read_event_page(
 struct PageWorker<'a> {
     gateway: &'a Gateway,
     group: MetaGroupId,
-    target: &'a str,
+    event_target: &'a str,
 }
 
 /// Results for the events of one lane.
@@ -339,12 +340,17 @@ struct LaneOutcome {
 impl PageWorker<'_> {
     async fn deliver(
         &self,
-        backlog: &Backlog,
+        backlog: &EventBacklog,
         mut delivered_out_of_order: BTreeSet<u64>,
         mut rejections: RejectedEvents,
     ) -> Result<PageOutcome, MetadataError> {
-        let EventPage { events, .. } =
-            read_event_page(self.gateway.metadata(), self.group, self.target, PAGE_SIZE).await?;
+        let EventPage { events, .. } = read_event_page(
+            self.gateway.metadata(),
+            self.group,
+            self.event_target,
+            EVENTS_PER_PAGE,
+        )
+        .await?;
         let mut lanes: Vec<Vec<&Event>> = vec![Vec::new(); LANE_COUNT];
         for event in events
             .iter()
@@ -376,7 +382,7 @@ impl PageWorker<'_> {
         for event_number in newly_dropped_events {
             if let Some(error) = errors.remove(&event_number) {
                 tracing::warn!(
-                    target = self.target,
+                    target = self.event_target,
                     %error,
                     "dropping an event: the notification target repeatedly rejected it but accepts other events"
                 );
@@ -403,7 +409,7 @@ impl PageWorker<'_> {
             .await?;
             rejections.trim_below(delivered_below);
         }
-        let is_page_full = events.len() == PAGE_SIZE as usize;
+        let is_page_full = events.len() == EVENTS_PER_PAGE as usize;
         let delivered_out_of_order = delivered_out_of_order.split_off(&delivered_below);
         Ok(PageOutcome {
             delivered_below,
@@ -426,7 +432,7 @@ impl PageWorker<'_> {
         for event in events {
             let key = format!("{}/{}", event.notification.bucket, event.key.as_str());
             let message = record::format_message(event, targets.region());
-            let Err(error) = targets.send(self.target, &key, message).await else {
+            let Err(error) = targets.send(self.event_target, &key, message).await else {
                 counters.events_delivered.fetch_add(1, Ordering::Relaxed);
                 outcome.accepted_events.push(event.number);
                 continue;
@@ -445,14 +451,19 @@ impl PageWorker<'_> {
     }
 
     /// Drops a page of events whose event target is no longer configured.
-    async fn discard(&self, backlog: &Backlog) -> Result<PageOutcome, MetadataError> {
-        let EventPage { events, .. } =
-            read_event_page(self.gateway.metadata(), self.group, self.target, PAGE_SIZE).await?;
+    async fn discard(&self, backlog: &EventBacklog) -> Result<PageOutcome, MetadataError> {
+        let EventPage { events, .. } = read_event_page(
+            self.gateway.metadata(),
+            self.group,
+            self.event_target,
+            EVENTS_PER_PAGE,
+        )
+        .await?;
         let delivered_below = events
             .last()
             .map_or(backlog.delivered_below, |last_event| last_event.number + 1);
         tracing::warn!(
-            target = self.target,
+            target = self.event_target,
             events = events.len(),
             "dropping events: their notification target is no longer configured on this gateway or in any bucket"
         );
@@ -463,7 +474,7 @@ impl PageWorker<'_> {
         )
         .await?;
         let (is_page_full, delivered_out_of_order) =
-            (events.len() == PAGE_SIZE as usize, BTreeSet::new());
+            (events.len() == EVENTS_PER_PAGE as usize, BTreeSet::new());
         Ok(PageOutcome {
             delivered_below,
             delivered_out_of_order,
@@ -480,7 +491,7 @@ impl PageWorker<'_> {
         dropped_events: Vec<u64>,
     ) -> Result<(), MetadataError> {
         let command = IndexCommand::RemoveEvents {
-            target: self.target.to_owned(),
+            notification_target: self.event_target.to_owned(),
             below: delivered_below,
             error: error_message,
             dropped: dropped_events,

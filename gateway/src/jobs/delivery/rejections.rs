@@ -23,7 +23,7 @@ const REJECTED_DURATION_BEFORE_DROP: Duration = Duration::from_secs(60);
 #[derive(Default)]
 pub(super) struct RejectedEvents {
     /// Events that were rejected but not dropped, by sequence number.
-    pending_rejections: BTreeMap<u64, RejectionHistory>,
+    histories: BTreeMap<u64, RejectionHistory>,
     /// Dropped events that have not yet been removed from the backlog.
     dropped_events: BTreeSet<u64>,
 }
@@ -44,9 +44,7 @@ impl RejectedEvents {
                 && now.duration_since(rejection.first_rejected_at)
                     >= REJECTED_DURATION_BEFORE_DROP.scaled()
         };
-        self.pending_rejections
-            .get(&event_number)
-            .is_some_and(is_overdue)
+        self.histories.get(&event_number).is_some_and(is_overdue)
     }
 
     /// Records which events were rejected, and whether any others were accepted. Returns the events
@@ -65,7 +63,7 @@ impl RejectedEvents {
         // Credit `any_accepted` only to events that were already rejected in an earlier attempt. If
         // an event is first rejected now, the others may have been accepted just before the target
         // started to reject everything.
-        self.pending_rejections
+        self.histories
             .values_mut()
             .for_each(|rejection| rejection.target_accepts_others |= any_accepted);
         for number in rejected_events {
@@ -74,13 +72,13 @@ impl RejectedEvents {
                 first_rejected_at: now,
                 target_accepts_others: false,
             };
-            self.pending_rejections
+            self.histories
                 .entry(*number)
                 .or_insert(first_rejection)
                 .attempts += 1;
         }
         let target_accepted_other_events = |number: &u64| {
-            self.pending_rejections
+            self.histories
                 .get(number)
                 .is_some_and(|rejection| rejection.target_accepts_others)
         };
@@ -89,7 +87,7 @@ impl RejectedEvents {
             .filter(target_accepted_other_events)
             .collect();
         for number in &events_to_drop {
-            self.pending_rejections.remove(number);
+            self.histories.remove(number);
         }
         self.dropped_events.extend(&events_to_drop);
         events_to_drop
@@ -102,7 +100,7 @@ impl RejectedEvents {
 
     /// Forgets all events with numbers below `end_number`.
     pub(super) fn trim_below(&mut self, end_number: u64) {
-        self.pending_rejections = self.pending_rejections.split_off(&end_number);
+        self.histories = self.histories.split_off(&end_number);
         self.dropped_events = self.dropped_events.split_off(&end_number);
     }
 }
@@ -172,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn few_rejections_never_drop_an_event() {
+    fn event_is_dropped_no_earlier_than_fifth_rejection() {
         let start_time = Instant::now();
         let mut rejections = RejectedEvents::default();
         for minute in 0..4 {

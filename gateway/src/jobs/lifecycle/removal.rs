@@ -7,7 +7,7 @@ use std::sync::atomic::AtomicU64;
 use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_metadata_client::api::index::IMPORT_DOCUMENT;
 use tenfour_metadata_client::api::index::{
-    DeleteConditions, EventKind, EventNotification, IndexDone, NewVersion,
+    DeleteConditions, EventKind, EventNotification, IndexSuccess, NewVersion,
 };
 use tenfour_metadata_client::api::{Bucket, Config, IndexCommand, Precondition, UploadView};
 use tenfour_ops::counters::Counters;
@@ -56,7 +56,7 @@ impl Removal {
             Self::Version(
                 ExpiredEntry::Object(entry)
                 | ExpiredEntry::Version(entry)
-                | ExpiredEntry::Marker(entry),
+                | ExpiredEntry::LoneDeleteMarker(entry),
             ) => &entry.key,
             Self::Upload(upload) => &upload.key,
         }
@@ -67,7 +67,7 @@ impl Removal {
         match self {
             Self::Version(ExpiredEntry::Object(_)) => &counters.lifecycle_objects,
             Self::Version(ExpiredEntry::Version(_)) => &counters.lifecycle_versions,
-            Self::Version(ExpiredEntry::Marker(_)) => &counters.lifecycle_markers,
+            Self::Version(ExpiredEntry::LoneDeleteMarker(_)) => &counters.lifecycle_markers,
             Self::Upload(_) => &counters.lifecycle_uploads,
         }
     }
@@ -98,7 +98,7 @@ impl Removal {
                     ..DeleteConditions::default()
                 },
             ),
-            Self::Version(ExpiredEntry::Marker(entry)) => (
+            Self::Version(ExpiredEntry::LoneDeleteMarker(entry)) => (
                 entry,
                 false,
                 DeleteConditions {
@@ -119,14 +119,14 @@ impl Removal {
         // The metadata group decides whether a delete marker is created, and sets the event kind
         // accordingly. The kind is predicted here only to select the notification rule, since rules
         // distinguish an expiry that creates a marker from one that does not.
-        let creates_delete_marker = is_current_version && bucket.has_versions();
+        let creates_delete_marker = is_current_version && bucket.is_versioned();
         let event_kind = if creates_delete_marker {
             EventKind::ExpiredMarkerCreated
         } else {
             EventKind::Expired
         };
         let notification = bucket.notification(event_kind, &key, now_ms);
-        let delete_marker = NewVersion {
+        let marker_params = NewVersion {
             versioning: bucket.settings.versioning,
             nonce: rand::random(),
             attributes: Attributes::default(),
@@ -145,7 +145,7 @@ impl Removal {
                 tags,
                 ..conditions
             },
-            marker: delete_marker,
+            marker_params,
             deleted_ms: now_ms,
             bypass_governance: false,
         }
@@ -167,7 +167,7 @@ impl LifecycleScanner {
             removal.to_command(&bucket_rules.rules, bucket, key.clone(), now_ms)
         };
         match self.gateway.commit(bucket_rules, &key, make_command).await {
-            Ok(IndexDone::VersionDeleted { id: None, .. }) => Ok(false),
+            Ok(IndexSuccess::VersionDeleted { id: None, .. }) => Ok(false),
             Ok(_) => {
                 tenfour_ops::counters::increment(removal.counter(self.gateway.counters()));
                 Ok(true)

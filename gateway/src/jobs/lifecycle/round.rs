@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep};
 
 /// After each page, the scan pauses for this multiple of the page's query time, plus
 /// `REMOVAL_PAUSE_FACTOR` times the time spent on its removals.
-const PAGE_PAUSE_FACTOR: u32 = 9;
+const QUERY_PAUSE_FACTOR: u32 = 9;
 const REMOVAL_PAUSE_FACTOR: u32 = 1;
 /// Maximum pause between pages.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
@@ -41,7 +41,7 @@ pub(super) struct DailyScan<'a> {
     /// Whether the group is assigned to this gateway. False if this gateway took over a stalled
     /// scan.
     is_assigned: bool,
-    now_ms: u64,
+    cluster_now_ms: u64,
     progress: LifecycleScanProgress,
     last_checkpoint_at: Instant,
 }
@@ -59,7 +59,7 @@ impl<'a> DailyScan<'a> {
             scanner,
             group,
             is_assigned,
-            now_ms,
+            cluster_now_ms: now_ms,
             progress,
             last_checkpoint_at: Instant::now(),
         }
@@ -91,11 +91,14 @@ impl<'a> DailyScan<'a> {
             self.start_bucket(bucket_rules.bucket.id);
         }
         if self.progress.after.is_none() {
-            for prefix in bucket_rules.rules.prefixes(Rule::affects_uploads) {
+            for prefix in bucket_rules.rules.prefixes(Rule::aborts_uploads) {
                 self.scan_uploads(bucket_rules, &prefix).await?;
             }
         }
-        for prefix in bucket_rules.rules.prefixes(Rule::affects_versions) {
+        for prefix in bucket_rules
+            .rules
+            .prefixes(Rule::expires_objects_or_versions)
+        {
             match self.progress.after.as_ref().map(ObjectKey::as_str) {
                 Some(resume_key) if resume_key.starts_with(&prefix) => {
                     let marker = (resume_key.to_owned(), None);
@@ -147,7 +150,7 @@ impl<'a> DailyScan<'a> {
                 expired_versions.extend(expiry_scan.process_entry(
                     entry,
                     &bucket_rules.rules,
-                    (self.now_ms, self.scanner.day_length),
+                    (self.cluster_now_ms, self.scanner.day_length),
                 ));
                 row_count += 1;
             }
@@ -197,8 +200,11 @@ impl<'a> DailyScan<'a> {
             marker = uploads
                 .last()
                 .map(|last_upload| (last_upload.key.clone(), Some(last_upload.upload)));
-            let (row_count, day_length, now_ms) =
-                (uploads.len() as u64, self.scanner.day_length, self.now_ms);
+            let (row_count, day_length, now_ms) = (
+                uploads.len() as u64,
+                self.scanner.day_length,
+                self.cluster_now_ms,
+            );
             let is_expired = |upload: &UploadView| {
                 let expiry =
                     bucket_rules
@@ -240,7 +246,7 @@ impl<'a> DailyScan<'a> {
         row_count: u64,
         query_time: Duration,
     ) -> Result<(), ScanError> {
-        let (started_at, scanner, now_ms) = (Instant::now(), self.scanner, self.now_ms);
+        let (started_at, scanner, now_ms) = (Instant::now(), self.scanner, self.cluster_now_ms);
         let has_removals = !removals.is_empty();
         let removals_future = futures::stream::iter(removals)
             .map(|removal| scanner.remove(bucket_rules, removal, now_ms))
@@ -253,7 +259,7 @@ impl<'a> DailyScan<'a> {
         scanner
             .gateway
             .counters()
-            .lifecycle_rows
+            .lifecycle_rows_scanned
             .fetch_add(row_count, Ordering::Relaxed);
         let removal_time = if has_removals {
             started_at.elapsed()
@@ -261,7 +267,7 @@ impl<'a> DailyScan<'a> {
             Duration::ZERO
         };
         sleep(
-            (query_time * PAGE_PAUSE_FACTOR + removal_time * REMOVAL_PAUSE_FACTOR).min(PAUSE_MAX),
+            (query_time * QUERY_PAUSE_FACTOR + removal_time * REMOVAL_PAUSE_FACTOR).min(PAUSE_MAX),
         )
         .await;
         Ok(())
@@ -278,7 +284,7 @@ impl<'a> DailyScan<'a> {
             return Ok(());
         }
         self.checkpoint().await?;
-        self.now_ms = self.scanner.cluster_time(self.group).await?;
+        self.cluster_now_ms = self.scanner.cluster_time(self.group).await?;
         if self.is_assigned && !self.scanner.gateway.is_assigned(self.group).await? {
             Err(ScanError::TakenOver)
         } else {

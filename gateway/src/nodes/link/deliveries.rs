@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tenfour_rdma::AdvertisedEndpoint;
 use tenfour_types::Wire;
-use tenfour_types::direct::{ClientAccess, DeliveryError};
+use tenfour_types::direct::{DeliveryError, DirectReadSupport};
 use tenfour_types::shard_service::ToNode;
 use tokio::time::{Instant, timeout_at};
 
@@ -59,7 +59,7 @@ impl Link {
         }
     }
 
-    pub(super) fn record_client_access(&self, mut access: ClientAccess) {
+    pub(super) fn record_client_access(&self, mut access: DirectReadSupport) {
         access
             .endpoints
             .retain(|text| is_reachable_by_clients(text));
@@ -67,7 +67,10 @@ impl Link {
     }
 
     /// Waits until `deadline` for the response to `request_client_access`.
-    pub(crate) async fn client_access(&self, deadline: Instant) -> Option<Arc<ClientAccess>> {
+    pub(crate) async fn wait_for_client_access(
+        &self,
+        deadline: Instant,
+    ) -> Option<Arc<DirectReadSupport>> {
         let mut receiver = self.client_access.subscribe();
         let access = timeout_at(deadline, receiver.wait_for(Option::is_some)).await;
         access.ok()?.ok()?.clone()
@@ -82,12 +85,12 @@ impl Link {
     ) -> Result<u32, NodeError> {
         let request_id = {
             let mut state = self.state.lock();
-            state.check_alive()?;
+            state.check_not_closed()?;
             if state.deliveries.len() >= DELIVERIES_MAX {
                 return Err(NodeError::Busy);
             }
             let sent_at = Instant::now();
-            state.last_used = sent_at.into_std();
+            state.last_used_at = sent_at.into_std();
             state.last_request_id = state.last_request_id.wrapping_add(1);
             let (request_id, inbox) = (state.last_request_id, inbox.clone());
             let delivery = PendingDelivery {

@@ -49,7 +49,11 @@ impl MockNode {
             while let Ok(incoming) = listener.accept().await {
                 let hello = incoming.private_data().to_vec();
                 if let Ok(connection) = incoming.accept(hello).await {
-                    connections.spawn(serve(connection, behaviour, Arc::clone(&task_fetch_count)));
+                    connections.spawn(serve_mock_connection(
+                        connection,
+                        behaviour,
+                        Arc::clone(&task_fetch_count),
+                    ));
                 }
             }
         });
@@ -76,8 +80,12 @@ async fn send_message(connection: &Connection, message: FromNode) {
     let _ = connection.send(Bytes::from(message.to_bytes())).await;
 }
 
-async fn serve(connection: Connection, behaviour: FetchBehaviour, fetch_count: Arc<AtomicUsize>) {
-    let slots = vec![
+async fn serve_mock_connection(
+    connection: Connection,
+    behaviour: FetchBehaviour,
+    fetch_count: Arc<AtomicUsize>,
+) {
+    let dummy_staging_slots = vec![
         Remote {
             address: 0,
             bytes: 1,
@@ -88,7 +96,7 @@ async fn serve(connection: Connection, behaviour: FetchBehaviour, fetch_count: A
     send_message(
         &connection,
         FromNode::Slots {
-            slots,
+            slots: dummy_staging_slots,
             epoch: Epoch(1),
         },
     )

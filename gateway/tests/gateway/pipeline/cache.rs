@@ -75,7 +75,7 @@ async fn replaced_version_is_never_served_from_cache() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cache_hit_needs_no_node_and_reports_cache_as_transport() {
+async fn cache_hit_works_with_all_nodes_down_and_reports_cache_as_transport() {
     let mut cluster = Cluster::start(14, 1).await;
     let gateway = start_caching_gateway(&cluster).await;
     let sizes = [1, 4096, 100_000, 1 << 20];
@@ -126,7 +126,7 @@ async fn cache_hit_needs_no_node_and_reports_cache_as_transport() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn large_object_is_served_from_cached_pages_and_nodes() {
+async fn partly_cached_object_is_read_from_both_cache_and_nodes() {
     let mut cluster = Cluster::start(14, 1).await;
     let config = GatewayConfig {
         cache_bytes: 64 << 20,

@@ -11,8 +11,8 @@ use tenfour_encryption::{DataKey, PACKAGE_PLAINTEXT_BYTES, stored_bytes};
 use tenfour_gateway::{Gateway, GatewayConfig};
 use tenfour_metadata_client::api::{IndexCommand, Precondition};
 use tenfour_ops::transfer::{
-    AuthorizedBucket, BodyStream as _, BodySummary, ComputedDigests, Destination, PutResult,
-    ReadError, ReadRange, Source, SourceError, WriteError,
+    AuthorizedBucket, BodyStream as _, BodySummary, ComputedDigests, PutResult, ReadError,
+    ReadRange, Source, SourceError, WriteDestination, WriteError,
 };
 use tenfour_types::limits::STRIPE_DATA_BYTES_MAX;
 use tenfour_types::{
@@ -26,10 +26,10 @@ const STRIPE_PLAINTEXT_BYTES: usize = STRIPE_DATA_BYTES_MAX / (64 << 10) * PACKA
 
 /// A request body to encrypt: the plaintext, its data key, and the address range of the gateway's
 /// buffer pool. Nodes can access that pool, so it must never hold plaintext.
-struct EncryptedBody(Body, DataKey, Range<usize>);
+struct BodyToEncrypt(Body, DataKey, Range<usize>);
 
 #[async_trait::async_trait]
-impl Source for EncryptedBody {
+impl Source for BodyToEncrypt {
     fn size(&self) -> u64 {
         self.0.size()
     }
@@ -92,7 +92,7 @@ impl EncryptedUpload {
     }
 
     async fn upload_part(&self, part_number: u32, body: Body) -> Result<PutResult, WriteError> {
-        let destination = Destination::Part {
+        let destination = WriteDestination::Part {
             key: self.key.clone(),
             upload: self.id,
             number: part_number,
@@ -102,7 +102,7 @@ impl EncryptedUpload {
             .put(
                 &Root,
                 destination,
-                &mut EncryptedBody(body, self.data_key.clone(), pool_addresses),
+                &mut BodyToEncrypt(body, self.data_key.clone(), pool_addresses),
             )
             .await
     }
@@ -137,10 +137,10 @@ impl EncryptedUpload {
                 },
             };
             let new_version = bucket
-                .new_version(&self.key, attributes.clone(), 1)
+                .new_version_params(&self.key, attributes.clone(), 1)
                 .unwrap();
             let (bucket, key, precondition) = (bucket.id, self.key.clone(), Precondition::None);
-            IndexCommand::CompleteVersion {
+            IndexCommand::CompleteVersionedUpload {
                 bucket,
                 key,
                 upload: upload_id,
@@ -292,7 +292,7 @@ async fn all_sizes_and_boundary_ranges_read_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn parts_share_one_key_and_can_be_read_and_reuploaded() {
+async fn parts_share_one_data_key_and_can_be_read_and_reuploaded() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     let data_key = DataKey::random();
@@ -488,7 +488,7 @@ async fn node_disks_hold_no_plaintext() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn slow_uploads_have_shorter_stripes_and_leave_memory_for_others() {
+async fn slow_uploads_use_smaller_stripes_and_leave_memory_for_others() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
     config.pool_bytes = 36 * MIB;

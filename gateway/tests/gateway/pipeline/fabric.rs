@@ -13,7 +13,7 @@ const BODY_BYTES: usize = 3 << 20;
 
 /// PUTs and GETs an object, and returns the names of the transports that carried its shards, as
 /// (PUT, GET).
-async fn put_and_get_transports(gateway: &Gateway, key: &str) -> (String, String) {
+async fn transports_used_by_put_and_get(gateway: &Gateway, key: &str) -> (String, String) {
     let body = pattern(7, BODY_BYTES);
     let put_result = put(gateway, key, body.clone()).await.unwrap();
     let object = gateway
@@ -51,7 +51,7 @@ async fn each_node_uses_best_available_transport() {
     .await;
     let auto_gateway = start_gateway(&cluster, Fabric::Auto).await.unwrap();
     assert_eq!(auto_gateway.responsive_node_count(), 14);
-    let (write_transports, _) = put_and_get_transports(&auto_gateway, "auto").await;
+    let (write_transports, _) = transports_used_by_put_and_get(&auto_gateway, "auto").await;
     assert_eq!(write_transports, "shm,tcp");
     let counters = auto_gateway.counters();
     let stored_shard_count = |provider| {
@@ -78,7 +78,7 @@ async fn each_node_uses_best_available_transport() {
         .await
         .unwrap();
     assert_eq!(
-        put_and_get_transports(&tcp_gateway, "tcp").await,
+        transports_used_by_put_and_get(&tcp_gateway, "tcp").await,
         ("tcp".to_owned(), "tcp".to_owned())
     );
     // Nodes 0 and 1 are unreachable over shared memory. A gateway configured for that transport
@@ -100,7 +100,9 @@ async fn gateway_switches_back_to_better_transport_when_it_recovers() {
     let gateway = start_gateway(&cluster, Fabric::Auto).await.unwrap();
     assert_eq!(gateway.responsive_node_count(), 14);
     assert_eq!(
-        put_and_get_transports(&gateway, "fallen-back").await.0,
+        transports_used_by_put_and_get(&gateway, "fallen-back")
+            .await
+            .0,
         "shm,tcp"
     );
 
@@ -108,7 +110,7 @@ async fn gateway_switches_back_to_better_transport_when_it_recovers() {
     let deadline = Instant::now() + Duration::from_secs(20);
     let mut attempt = 0;
     // Keep sending requests: none may fail while the gateway replaces the connection.
-    while put_and_get_transports(&gateway, &format!("meanwhile-{attempt}")).await
+    while transports_used_by_put_and_get(&gateway, &format!("meanwhile-{attempt}")).await
         != ("shm".to_owned(), "shm".to_owned())
     {
         assert!(
@@ -131,7 +133,7 @@ async fn unavailable_configured_transport_is_an_error() {
     assert!(
         matches!(
             error,
-            StartError::NotOffered {
+            StartError::TransportNotOffered {
                 requested: Provider::Tcp,
                 ..
             }

@@ -30,7 +30,7 @@ const MIB: usize = 1 << 20;
 const FULL_WIDTH_OBJECT_BYTES: usize = 300_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn with_four_dead_nodes_reads_succeed_and_writes_store_all_shards() {
+async fn reads_and_full_redundancy_writes_succeed_with_four_dead_nodes() {
     let mut cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     let bodies: Vec<(String, Vec<u8>)> = [1, 4096, 100_000, MIB, 21 * MIB]
@@ -132,14 +132,14 @@ async fn poisoned_disks_are_read_when_too_many_to_avoid() {
             .run_command(ClusterCommand::PoisonDisk { disk: DiskId(disk) })
             .await;
     }
-    cluster.sync_nodes_to_map().await;
+    cluster.push_latest_map_to_nodes().await;
     for seed in 0..5 {
         assert_reads_back(&gateway, &format!("object-{seed}"), &pattern(seed, MIB)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unmoved_shard_is_read_from_old_location_without_delay() {
+async fn shard_awaiting_rebalance_is_read_from_its_old_disk_without_delay() {
     let cluster = Cluster::start(15, 1).await;
     let gateway = cluster.gateway_that_never_hedges().await;
     for state in [NodeState::Out, NodeState::Up] {
@@ -149,7 +149,7 @@ async fn unmoved_shard_is_read_from_old_location_without_delay() {
                 state,
             })
             .await;
-        cluster.sync_nodes_to_map().await;
+        cluster.push_latest_map_to_nodes().await;
         gateway.metadata().refresh_map().await.unwrap();
         if state == NodeState::Out {
             for seed in 0..12 {
@@ -162,7 +162,7 @@ async fn unmoved_shard_is_read_from_old_location_without_delay() {
     let (map, stripe_rows) = (gateway.metadata().map(), cluster.stripes().await);
     let has_shard_to_move = |row: &StripeRow| {
         let mut data_shards = ShardIndex::all().take(10);
-        data_shards.any(|index| map.home(row, index) == Some(DiskId(14)))
+        data_shards.any(|index| map.home_disk_of(row, index) == Some(DiskId(14)))
     };
     assert!(
         stripe_rows.iter().any(has_shard_to_move),
@@ -194,10 +194,10 @@ async fn shard_goes_to_substitute_disk_when_node_dies_during_write() {
     put_task.await.unwrap().unwrap();
     assert_reads_back(&gateway, "object", &pattern(1, 31 * MIB)).await;
     let rows = cluster.stripes().await;
-    let has_shard_on_dead_node = rows
+    let uses_dead_node_as_substitute = rows
         .iter()
         .any(|row| row.overrides.iter().any(|entry| entry.disk == DiskId(4)));
-    assert!(!has_shard_on_dead_node);
+    assert!(!uses_dead_node_as_substitute);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -278,7 +278,7 @@ async fn gateway_with_one_staging_slot_per_node_uses_both_disks_of_a_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn gateway_gets_more_slots_after_others_leave() {
+async fn gateway_gets_more_staging_slots_after_other_gateways_leave() {
     let cluster = Cluster::start(14, 1).await;
     let other_gateways = [cluster.gateway().await, cluster.gateway().await];
     let mut config = cluster.gateway_config();
@@ -302,7 +302,7 @@ async fn gateway_gets_more_slots_after_others_leave() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn hung_disk_does_not_affect_sibling_disks() {
+async fn hung_disk_does_not_affect_other_disks_of_its_node() {
     let cluster = Cluster::start_with_two_disks_each(14).await;
     let mut config = cluster.gateway_config();
     config.min_hedge_delay = Duration::from_millis(75);
@@ -317,7 +317,7 @@ async fn hung_disk_does_not_affect_sibling_disks() {
     let is_on_assigned_disk = |row: &StripeRow, disk| {
         let index = row
             .shards()
-            .find(|index| map.home(row, *index) == Some(DiskId(disk)))?;
+            .find(|index| map.home_disk_of(row, *index) == Some(DiskId(disk)))?;
         Some(row.override_for(index).is_none())
     };
     let mut seed = 2;
@@ -386,7 +386,8 @@ async fn four_hung_nodes_do_not_block_requests() {
     let (map, rows) = (gateway.metadata().map(), cluster.stripes().await);
     for row in rows.iter().filter(|row| row.data_bytes == 5000) {
         for index in row.shards() {
-            let is_assigned_disk_hung = hung_disks.contains(&map.home(row, index).unwrap().0);
+            let is_assigned_disk_hung =
+                hung_disks.contains(&map.home_disk_of(row, index).unwrap().0);
             assert!(
                 !is_assigned_disk_hung || row.override_for(index).is_some(),
                 "{row:?}"
@@ -460,12 +461,12 @@ async fn failed_flush_does_not_count_as_durable() {
         .await;
     }
     let rows = cluster.stripes().await;
-    let substituted_rows: Vec<_> = rows
+    let rows_with_substitute_disks: Vec<_> = rows
         .iter()
         .filter(|row| row.overrides.iter().any(|entry| entry.disk != DiskId(9)))
         .collect();
     assert!(
-        !substituted_rows.is_empty(),
+        !rows_with_substitute_disks.is_empty(),
         "no shard was written to a substitute disk after the flush failure"
     );
     let intact_shard_counts = gateway.count_intact_shards(&rows).await;
@@ -552,8 +553,8 @@ async fn damage_found_by_reads_is_reported_and_repaired() {
         damaged_count() as u64 == bad_shard_count
     })
     .await;
-    cluster.sync_nodes_to_map().await;
-    let repairs: Vec<_> = cluster
+    cluster.push_latest_map_to_nodes().await;
+    let repair_tasks: Vec<_> = cluster
         .nodes
         .values()
         .map(|node| node.start_repair(gateway.metadata().clone()))
@@ -561,7 +562,7 @@ async fn damage_found_by_reads_is_reported_and_repaired() {
     eventually("all damaged shards are rebuilt", &|| damaged_count() == 0).await;
     // The repair counter is updated when a rebuilt shard is stored, so it may lag briefly.
     let rebuilt_count = || -> u64 {
-        repairs
+        repair_tasks
             .iter()
             .map(|repair| repair.progress().shards_rebuilt)
             .sum()
@@ -602,7 +603,7 @@ async fn slow_client_does_not_time_out_reconstruction_of_damaged_shards() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn shared_read_does_not_time_out_because_of_a_cancelled_reader() {
+async fn shared_read_survives_timeout_started_by_a_cancelled_reader() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
     config.read_timeout = Duration::from_secs(4);
@@ -724,7 +725,7 @@ async fn range_over_two_shards_is_reconstructed_when_second_shard_is_slow() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn read_waits_for_slow_shards_if_too_few_others_exist() {
+async fn read_waits_for_slow_shards_if_too_few_remain_to_reconstruct() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     let body = pattern(1, 3 * MIB);
@@ -742,7 +743,7 @@ async fn read_waits_for_slow_shards_if_too_few_others_exist() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stripe_becomes_garbage_if_put_is_cancelled_before_its_commit_is_rejected() {
+async fn put_cancelled_during_a_rejected_commit_leaves_its_stripe_as_garbage() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     put(&gateway, "object", pattern(1, 100_000)).await.unwrap();
@@ -881,7 +882,7 @@ async fn store_with_faulty_codec(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn wrong_reconstruction_is_never_sent() {
+async fn wrongly_reconstructed_data_is_never_returned() {
     let (_cluster, gateway, codec, body) = store_with_faulty_codec(0, 1).await;
     // The read succeeds by using another parity shard.
     assert_reads_back(&gateway, "object", &body).await;

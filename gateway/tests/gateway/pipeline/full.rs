@@ -47,7 +47,7 @@ async fn store_until_substitutes_used(
 
 /// Returns the number of node losses that every stripe survives.
 async fn min_node_loss_tolerance(cluster: &Cluster) -> Option<usize> {
-    let map = cluster.sync_nodes_to_map().await;
+    let map = cluster.push_latest_map_to_nodes().await;
     cluster
         .stripes()
         .await

@@ -18,7 +18,7 @@ async fn fill_disk_and_store_objects(
     disk: u32,
     stored_count: &mut u64,
 ) -> Option<WriteError> {
-    let substituted_stripe_count = async || {
+    let count_stripes_with_substitutes = async || {
         cluster
             .stripes()
             .await
@@ -26,7 +26,7 @@ async fn fill_disk_and_store_objects(
             .filter(|row| !row.overrides.is_empty())
             .count()
     };
-    let expects_rejection = substituted_stripe_count().await > 0;
+    let expects_rejection = count_stripes_with_substitutes().await > 0;
     cluster.disks[&disk].set_faults(Faults {
         capacity_bytes: Some(0),
         ..Faults::default()
@@ -42,7 +42,7 @@ async fn fill_disk_and_store_objects(
             Ok(_) => *stored_count += 1,
             Err(error) => return Some(error),
         }
-        if !expects_rejection && substituted_stripe_count().await >= 2 {
+        if !expects_rejection && count_stripes_with_substitutes().await >= 2 {
             return None;
         }
     }
@@ -69,7 +69,7 @@ async fn assert_tolerance_kept_or_put_rejected(
         matches!(second_error, Some(WriteError::Full(_))),
         "{second_error:?}"
     );
-    let map = cluster.sync_nodes_to_map().await;
+    let map = cluster.push_latest_map_to_nodes().await;
     for row in cluster.stripes().await {
         assert_eq!(
             map.stripe_tolerance(&row),

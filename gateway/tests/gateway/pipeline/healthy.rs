@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 use tenfour_gateway::{EtagKind, Gateway, GatewayConfig};
 use tenfour_metadata_client::api::{IndexCommand, Precondition};
 use tenfour_ops::transfer::{
-    AuthorizedBucket, BodyStream as _, Destination, ReadError, ReadRange, SourceError, WriteError,
+    AuthorizedBucket, BodyStream as _, ReadError, ReadRange, SourceError, WriteDestination,
+    WriteError,
 };
 use tenfour_rdma::Provider;
 use tenfour_types::{CommandId, ETag, Headers, Manifest, ObjectKey, PartRef, StripeRow, UploadId};
@@ -84,33 +85,37 @@ async fn etag_is_md5_under_concurrency() {
         10 * MIB + 1,
         33 * MIB + 333,
     ];
-    let put_tasks = sizes.iter().chain(&sizes).enumerate().map(|(seed, bytes)| {
-        let (gateway, body) = (gateway.clone(), pattern(seed as u64, *bytes));
-        tokio::spawn(async move {
-            let expected = ETag {
-                md5: md5(&body),
-                parts: None,
-            };
-            let put_output = put(&gateway, &format!("object-{seed}"), body)
-                .await
-                .unwrap();
-            assert_eq!(put_output.summary.etag, expected);
-        })
-    });
+    let put_tasks = sizes
+        .iter()
+        .chain(&sizes)
+        .enumerate()
+        .map(|(seed, object_size)| {
+            let (gateway, body) = (gateway.clone(), pattern(seed as u64, *object_size));
+            tokio::spawn(async move {
+                let expected = ETag {
+                    md5: md5(&body),
+                    parts: None,
+                };
+                let put_output = put(&gateway, &format!("object-{seed}"), body)
+                    .await
+                    .unwrap();
+                assert_eq!(put_output.summary.etag, expected);
+            })
+        });
     for put_task in put_tasks.collect::<Vec<_>>() {
         put_task.await.unwrap();
     }
     let hashed_bytes = gateway.counters().hash_bytes.load(Ordering::Relaxed);
-    let batch_hashed_bytes = sizes
+    let total_large_object_bytes = sizes
         .iter()
         .filter(|bytes| **bytes > 256 << 10)
         .sum::<usize>();
-    assert_eq!(hashed_bytes, 2 * batch_hashed_bytes as u64);
+    assert_eq!(hashed_bytes, 2 * total_large_object_bytes as u64);
     gateway.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn fast_etag_depends_on_content_and_md5_is_still_verified() {
+async fn fast_etag_depends_on_content_and_client_md5_is_still_verified() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster
         .gateway_with(GatewayConfig {
@@ -375,7 +380,7 @@ async fn failed_uploads_are_not_visible() {
         matches!(oversized_result, Err(WriteError::TooLarge)),
         "{oversized_result:?}"
     );
-    let if_absent_destination = Destination::Object {
+    let if_absent_destination = WriteDestination::Object {
         key: ObjectKey::new("once").unwrap(),
         headers: Headers::default(),
         precondition: Precondition::Absent,
@@ -415,7 +420,7 @@ async fn failed_uploads_are_not_visible() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn parts_become_one_object_and_can_be_read_alone() {
+async fn parts_become_one_object_and_can_be_read_individually() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     let key = ObjectKey::new("object").unwrap();
@@ -443,7 +448,7 @@ async fn parts_become_one_object_and_can_be_read_alone() {
     ];
     let mut parts = Vec::new();
     for (number, body) in (1..).zip(&bodies) {
-        let destination = Destination::Part {
+        let destination = WriteDestination::Part {
             key: key.clone(),
             upload,
             number,
@@ -458,7 +463,7 @@ async fn parts_become_one_object_and_can_be_read_alone() {
             bytes: body.len() as u64,
         });
     }
-    let unknown_upload_destination = Destination::Part {
+    let unknown_upload_destination = WriteDestination::Part {
         key: key.clone(),
         upload: UploadId(parts[0].version),
         number: 1,
@@ -526,7 +531,7 @@ async fn parts_become_one_object_and_can_be_read_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_that_together_exceed_the_pool_all_finish() {
+async fn requests_that_together_exceed_the_memory_pool_all_finish() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
     // The memory pool holds only two full stripes, plus the gateway's spare buffers.
@@ -660,17 +665,17 @@ async fn slow_steady_readers_leave_memory_for_others() {
         let first_chunk = reader.next().await.unwrap().unwrap();
         slow_readers.push((reader, vec![first_chunk]));
     }
-    let other_task = tokio::spawn({
+    let round_trip_task = tokio::spawn({
         let gateway = gateway.clone();
         async move { round_trip(&gateway, "other", 2, 12 * MIB).await }
     });
-    while !other_task.is_finished() {
+    while !round_trip_task.is_finished() {
         for (reader, chunks) in &mut slow_readers {
             chunks.push(reader.next().await.unwrap().unwrap());
         }
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
-    other_task.await.unwrap();
+    round_trip_task.await.unwrap();
     for (mut reader, mut chunks) in slow_readers {
         while let Some(bytes) = reader.next().await {
             chunks.push(bytes.unwrap());

@@ -27,7 +27,7 @@ enum LinkState {
 
 /// A network link from the gateway to all nodes, simulated by one proxy per node.
 struct Rail {
-    address: &'static str,
+    ip_address: &'static str,
     state: watch::Sender<LinkState>,
     connection_count: Arc<AtomicUsize>,
 }
@@ -35,7 +35,7 @@ struct Rail {
 impl Rail {
     fn new(address: &'static str) -> Self {
         Self {
-            address,
+            ip_address: address,
             state: watch::Sender::new(LinkState::Up),
             connection_count: Arc::default(),
         }
@@ -43,7 +43,7 @@ impl Rail {
 
     /// Starts a proxy to `node_address` on this link, and returns the proxy's endpoint.
     fn proxy_to(&self, node_address: SocketAddr) -> String {
-        let listener = std::net::TcpListener::bind((self.address, 0)).unwrap();
+        let listener = std::net::TcpListener::bind((self.ip_address, 0)).unwrap();
         listener.set_nonblocking(true).unwrap();
         let endpoint = Endpoint::Tcp(listener.local_addr().unwrap()).to_string();
         let listener = TcpListener::from_std(listener).unwrap();
@@ -100,7 +100,11 @@ async fn eventually(description: &str, condition: impl Fn() -> bool) {
 }
 
 /// Stores and reads back objects in a loop. Panics if any request fails.
-async fn run_requests(gateway: &Gateway, client_id: u64, completed_round_trips: &AtomicUsize) {
+async fn run_round_trips_forever(
+    gateway: &Gateway,
+    client_id: u64,
+    completed_round_trips: &AtomicUsize,
+) {
     for iteration in 0_u64.. {
         round_trip(
             gateway,
@@ -138,31 +142,31 @@ async fn assert_failover(failed_link_state: LinkState) {
 
     let completed_round_trips = AtomicUsize::new(0);
     let scenario = async {
-        let wait_for_requests = async |count: usize| {
+        let wait_for_more_round_trips = async |count: usize| {
             let completed_before = completed_round_trips.load(Ordering::Relaxed);
             eventually("requests are served", || {
                 completed_round_trips.load(Ordering::Relaxed) >= completed_before + count
             })
             .await;
         };
-        wait_for_requests(2).await;
+        wait_for_more_round_trips(2).await;
         rails[0].state.send_replace(failed_link_state);
         eventually("the other link carries all connections", || {
             connection_counts()[1] >= 14
         })
         .await;
-        wait_for_requests(4).await;
+        wait_for_more_round_trips(4).await;
         rails[0].state.send_replace(LinkState::Up);
         eventually("both links are used again", || {
             connection_counts() == [7, 7]
         })
         .await;
-        wait_for_requests(2).await;
+        wait_for_more_round_trips(2).await;
     };
     tokio::select! {
         () = scenario => {}
-        () = run_requests(&gateway, 1, &completed_round_trips) => {}
-        () = run_requests(&gateway, 2, &completed_round_trips) => {}
+        () = run_round_trips_forever(&gateway, 1, &completed_round_trips) => {}
+        () = run_round_trips_forever(&gateway, 2, &completed_round_trips) => {}
     }
     gateway.shutdown().await;
 }

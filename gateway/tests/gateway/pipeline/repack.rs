@@ -12,7 +12,7 @@ use tenfour_kms::{EncryptionRequest, KeysConfig};
 use tenfour_metadata_client::api::{IndexCommand, Precondition};
 use tenfour_ops::encryption::{ReadScope, WriteEncryption, unlock};
 use tenfour_ops::requester::{AccessRequest, Requester};
-use tenfour_ops::transfer::{AuthorizedBucket, Destination, ReadRange};
+use tenfour_ops::transfer::{AuthorizedBucket, ReadRange, WriteDestination};
 use tenfour_rdma::Provider;
 use tenfour_types::{BucketName, Headers, ObjectKey};
 use tokio::time::timeout;
@@ -57,7 +57,7 @@ async fn read_and_count_fetched_shards(gateway: &Gateway, images: &[(String, Vec
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn repacked_lone_objects_are_read_from_one_node() {
+async fn object_alone_in_its_stripe_needs_one_fetch_after_repacking() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway_that_never_hedges().await;
     let images: Vec<_> = (0..36)
@@ -109,14 +109,19 @@ fn root_access_request() -> AccessRequest {
 }
 
 /// Stores an object, optionally encrypted with SSE-S3.
-async fn store(gateway: &Gateway, key: &ObjectKey, image: &[u8], is_encrypted: bool) {
+async fn put_with_optional_encryption(
+    gateway: &Gateway,
+    key: &ObjectKey,
+    image: &[u8],
+    is_encrypted: bool,
+) {
     let encryption_request = is_encrypted.then_some(EncryptionRequest::S3);
     let encryption = WriteEncryption::new(gateway, &root_access_request(), encryption_request)
         .await
         .unwrap();
     let mut headers = Headers::default();
     encryption.add_to_headers(&mut headers);
-    let destination = Destination::Object {
+    let destination = WriteDestination::Object {
         key: key.clone(),
         headers,
         precondition: Precondition::None,
@@ -140,7 +145,7 @@ async fn delete(gateway: &Gateway, key: &ObjectKey) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn repacking_frees_sparse_stripes_even_with_encrypted_objects() {
+async fn repacking_frees_mostly_deleted_stripes_even_with_encrypted_objects() {
     let cluster = Cluster::start(14, 1).await;
     let master_keys = MasterKeys::single(&DataKey::random());
     let config = GatewayConfig {
@@ -163,11 +168,9 @@ async fn repacking_frees_sparse_stripes_even_with_encrypted_objects() {
     let images: Vec<_> = (0..100).map(|seed| pattern(seed, IMAGE_BYTES)).collect();
     let objects: Vec<_> = keys.iter().zip(&images).enumerate().collect();
     for batch in objects.chunks(10) {
-        join_all(
-            batch
-                .iter()
-                .map(|(number, (key, image))| store(&gateway, key, image, number % 2 == 0)),
-        )
+        join_all(batch.iter().map(|(number, (key, image))| {
+            put_with_optional_encryption(&gateway, key, image, number % 2 == 0)
+        }))
         .await;
     }
     let (kept_objects, deleted_objects): (Vec<_>, Vec<_>) =
@@ -239,7 +242,7 @@ async fn unreadable_object_does_not_block_repacking() {
         .collect();
     let images: Vec<_> = (0..11).map(|seed| pattern(seed, IMAGE_BYTES)).collect();
     for (number, (key, image)) in keys.iter().zip(&images).enumerate() {
-        store(&gateway, key, image, number == 3).await;
+        put_with_optional_encryption(&gateway, key, image, number == 3).await;
     }
     // This gateway has no master key, so it cannot read the one encrypted object.
     let keyless_gateway = cluster.gateway_with(cluster.gateway_config()).await;

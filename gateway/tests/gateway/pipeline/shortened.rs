@@ -20,12 +20,12 @@ const MIB: usize = 1 << 20;
 /// complete without moving any data.
 async fn set_tolerated_node_losses(cluster: &Cluster, node_losses: u8) {
     cluster
-        .run_command(ClusterCommand::SetNodeLosses { node_losses })
+        .run_command(ClusterCommand::SetToleratedNodeLosses { node_losses })
         .await;
     let finish_slot_moves = async {
         loop {
-            let map = cluster.sync_nodes_to_map().await;
-            if map.slots_moving() + next_moves(&map, 0).remaining == 0 {
+            let map = cluster.push_latest_map_to_nodes().await;
+            if map.moving_slot_count() + next_moves(&map, 0).unstarted_count == 0 {
                 return;
             }
             for &disk in map.disks.keys() {
@@ -46,7 +46,7 @@ async fn set_tolerated_node_losses(cluster: &Cluster, node_losses: u8) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lone_small_object_takes_five_shards_and_survives_the_loss_of_four() {
+async fn small_object_alone_in_its_stripe_has_five_shards_and_survives_losing_four() {
     let mut cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway_that_never_hedges().await;
     let body = pattern(1, 3904);
@@ -56,7 +56,9 @@ async fn lone_small_object_takes_five_shards_and_survives_the_loss_of_four() {
     assert_eq!((cluster.shard_count(), used_bytes), (5, 20 << 10));
     let (row, map) = (cluster.stripes().await.remove(0), gateway.metadata().map());
     for index in row.shards().take(4) {
-        cluster.stop_node(map.home(&row, index).unwrap().0).await;
+        cluster
+            .stop_node(map.home_disk_of(&row, index).unwrap().0)
+            .await;
         assert_reads_back(&gateway, "lone", &body).await;
     }
 }
@@ -96,7 +98,7 @@ async fn small_clusters_serve_reads_and_writes_after_tolerated_node_losses() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn slow_reader_and_handle_follow_an_object_that_is_restriped() {
+async fn slow_reader_and_handle_keep_working_after_object_is_restriped() {
     let mut cluster = Cluster::start(4, 1).await;
     // While the cluster is empty, lay out the placement groups to survive two node losses (4+4
     // stripes), so that no slots have to move later. Then lower the tolerance again, so that the
@@ -114,19 +116,22 @@ async fn slow_reader_and_handle_follow_an_object_that_is_restriped() {
     put(&gateway, key.as_str(), body.clone()).await.unwrap();
     let mut reader = gateway.get(&Root, &key, ReadRange::All).await.unwrap().body;
     let mut received = reader.next().await.unwrap().unwrap().to_vec();
-    let opened = gateway.get(&Root, &key, ReadRange::All).await.unwrap().body;
-    let pinned = Box::new(opened).into_pinned(true).unwrap();
+    let opened_body = gateway.get(&Root, &key, ReadRange::All).await.unwrap().body;
+    let pinned_object = Box::new(opened_body).into_pinned(true).unwrap();
 
     set_tolerated_node_losses(&cluster, 2).await;
     gateway.metadata().refresh_map().await.unwrap();
-    for expected_count in [1, 0] {
+    for expected_restriped_count in [1, 0] {
         let mut restriped_count = 0;
         for group in gateway.metadata().index_groups() {
             let progress = gateway.restripe(group).await.unwrap();
-            assert!(progress.is_complete && progress.failed == 0, "{progress:?}");
-            restriped_count += progress.restriped;
+            assert!(
+                progress.is_complete && progress.failed_versions == 0,
+                "{progress:?}"
+            );
+            restriped_count += progress.restriped_versions;
         }
-        assert_eq!(restriped_count, expected_count);
+        assert_eq!(restriped_count, expected_restriped_count);
     }
     // The old stripes are freed although the read is still in progress. With only two nodes left,
     // the read can finish only by using the new stripes.
@@ -150,7 +155,7 @@ async fn slow_reader_and_handle_follow_an_object_that_is_restriped() {
     }
     assert!(received == body);
 
-    let (mut reader, mut received) = (pinned.read((5, body.len() as u64)).0, Vec::new());
+    let (mut reader, mut received) = (pinned_object.read((5, body.len() as u64)).0, Vec::new());
     while let Some(bytes) = reader.next().await {
         received.extend_from_slice(&bytes.unwrap());
     }

@@ -11,7 +11,7 @@ use tenfour_gateway::Gateway;
 use tenfour_metadata_client::api::{IndexCommand, Precondition};
 use tenfour_node::Node;
 use tenfour_ops::transfer::{
-    AuthorizedBucket, Destination, ReadError, ReadRange, SourceError, WriteError,
+    AuthorizedBucket, ReadError, ReadRange, SourceError, WriteDestination, WriteError,
 };
 use tenfour_rdma::Provider;
 use tenfour_types::ObjectKey;
@@ -37,7 +37,7 @@ async fn put_all(gateway: &Gateway, objects: &[(String, Vec<u8>)]) {
     }
 }
 
-async fn live_bytes(cluster: &Cluster) -> usize {
+async fn total_live_bytes(cluster: &Cluster) -> usize {
     cluster
         .stripes()
         .await
@@ -57,7 +57,7 @@ fn used_bytes(cluster: &Cluster) -> usize {
 }
 
 /// Returns the number of shards and the number of bytes that were fetched from nodes.
-fn fetch_totals(gateway: &Gateway) -> (u64, u64) {
+fn fetched_shards_and_bytes(gateway: &Gateway) -> (u64, u64) {
     let traffic = gateway.counters().traffic.get(Provider::Shm);
     (
         traffic.fetched_shards.load(Ordering::Relaxed),
@@ -105,7 +105,7 @@ async fn concurrent_objects_share_stripes_and_stay_independent() {
         stripe_counter.load(Ordering::Relaxed)
     );
     assert_eq!(
-        live_bytes(&cluster).await,
+        total_live_bytes(&cluster).await,
         objects.iter().map(|(_, body)| body.len()).sum::<usize>()
     );
     for (key, body) in &objects {
@@ -144,7 +144,7 @@ async fn failing_or_slow_clients_do_not_block_others() {
     let objects: Vec<(String, Vec<u8>)> = (0..40)
         .map(|number| (format!("object-{number}"), pattern(number, 4096)))
         .collect();
-    let if_exists_destination = Destination::Object {
+    let if_exists_destination = WriteDestination::Object {
         key: ObjectKey::new("refused").unwrap(),
         headers: tenfour_types::Headers::default(),
         precondition: Precondition::Present,
@@ -207,7 +207,10 @@ async fn failing_or_slow_clients_do_not_block_others() {
     let cancelled_bytes = read(&gateway, "gone", ReadRange::All)
         .await
         .map_or(0, |bytes| bytes.len());
-    assert_eq!(live_bytes(&cluster).await, 40 * 4096 + cancelled_bytes);
+    assert_eq!(
+        total_live_bytes(&cluster).await,
+        40 * 4096 + cancelled_bytes
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -218,28 +221,28 @@ async fn packed_objects_use_little_disk_and_few_nodes() {
         .map(|number| (format!("image-{number}"), pattern(number, IMAGE_BYTES)))
         .collect();
     put_all(&gateway, &images).await;
-    let storage_overhead = used_bytes(&cluster) as f64 / (images.len() * IMAGE_BYTES) as f64;
+    let storage_ratio = used_bytes(&cluster) as f64 / (images.len() * IMAGE_BYTES) as f64;
     assert!(
-        storage_overhead < 1.6,
-        "disk usage is {storage_overhead} times the object size; {:?}",
+        storage_ratio < 1.6,
+        "disk usage is {storage_ratio} times the object size; {:?}",
         gateway.counters()
     );
 
-    let totals_before = fetch_totals(&gateway);
+    let totals_before = fetched_shards_and_bytes(&gateway);
     for (key, image) in &images {
         assert_reads_back(&gateway, key, image).await;
     }
-    let fetch_count = fetch_totals(&gateway).0 - totals_before.0;
+    let fetch_count = fetched_shards_and_bytes(&gateway).0 - totals_before.0;
     assert!(
         fetch_count < 4 * images.len() as u64,
         "too many shards were fetched: {fetch_count} for {} images",
         images.len()
     );
 
-    let (totals_before, (key, image)) = (fetch_totals(&gateway), &images[40]);
+    let (totals_before, (key, image)) = (fetched_shards_and_bytes(&gateway), &images[40]);
     let one_byte_range = ReadRange::From(50_000, Some(50_001));
     assert!(read(&gateway, key, one_byte_range).await.unwrap() == image[50_000..50_001]);
-    let totals_after = fetch_totals(&gateway);
+    let totals_after = fetched_shards_and_bytes(&gateway);
     assert!(
         totals_after.0 - totals_before.0 == 1 && totals_after.1 - totals_before.1 <= 16 << 10,
         "a one-byte read should fetch one block; (shards, bytes) went from {totals_before:?} to {totals_after:?}"
@@ -259,7 +262,7 @@ async fn packed_objects_use_little_disk_and_few_nodes() {
     timeout(max_wait, wait_for_stripe_count(1))
         .await
         .expect("only the last image's stripe should remain after the other images are deleted");
-    assert_eq!(live_bytes(&cluster).await, IMAGE_BYTES);
+    assert_eq!(total_live_bytes(&cluster).await, IMAGE_BYTES);
     assert_reads_back(&gateway, &last_image.0, &last_image.1).await;
     delete(&gateway, &last_image.0).await;
     timeout(max_wait, wait_for_stripe_count(0))
@@ -268,7 +271,7 @@ async fn packed_objects_use_little_disk_and_few_nodes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lone_object_takes_less_than_twice_its_size() {
+async fn object_alone_in_its_stripe_uses_less_than_twice_its_size_on_disk() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway_that_never_hedges().await;
     for size in [65_536, 65_537, IMAGE_BYTES, 262_144, 262_145] {
@@ -294,7 +297,7 @@ async fn lone_object_takes_less_than_twice_its_size() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn slow_large_uploads_leave_memory_for_small_ones() {
+async fn stalled_small_object_uploads_do_not_block_other_puts() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     let body = Bytes::from(pattern(1, 262_144));

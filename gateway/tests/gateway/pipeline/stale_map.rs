@@ -22,7 +22,7 @@ async fn make_map_stale(cluster: &Cluster, gateway: &Gateway) {
                 .await;
             // Give the nodes each new map. Otherwise the nodes would not notice that a placement
             // group slot was reassigned and then assigned back.
-            latest_epoch = cluster.sync_nodes_to_map().await.epoch;
+            latest_epoch = cluster.push_latest_map_to_nodes().await.epoch;
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
         if gateway.metadata().map().epoch < latest_epoch {

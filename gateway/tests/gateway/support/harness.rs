@@ -18,8 +18,8 @@ use tenfour_metadata_client::{Metadata, MetadataConfig};
 use tenfour_node::disk::{Faults, FaultyDisk};
 use tenfour_node::{DiskConfig, Node, NodeConfig};
 use tenfour_ops::transfer::{
-    AccessError, Authorize, BodyStream, BodySummary, ComputedDigests, Destination, PutResult,
-    ReadError, ReadRange, Source, SourceError, WriteError,
+    AccessError, Authorize, BodyStream, BodySummary, ComputedDigests, PutResult, ReadError,
+    ReadRange, Source, SourceError, WriteDestination, WriteError,
 };
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::{AdvertisedEndpoint, ClusterKey, Endpoint, Fabric, Provider};
@@ -226,7 +226,7 @@ impl Cluster {
     }
 
     /// Gives every node the latest cluster map, and returns that map.
-    pub async fn sync_nodes_to_map(&self) -> Arc<ClusterMap> {
+    pub async fn push_latest_map_to_nodes(&self) -> Arc<ClusterMap> {
         let map = self.metadata.refresh_map().await.unwrap();
         self.nodes.values().for_each(|node| node.set_map(&map));
         map
@@ -435,8 +435,8 @@ impl Source for Body {
     }
 }
 
-pub fn object_destination(key: &str) -> Destination {
-    Destination::Object {
+pub fn object_destination(key: &str) -> WriteDestination {
+    WriteDestination::Object {
         key: ObjectKey::new(key).unwrap(),
         headers: Headers::default(),
         precondition: Precondition::None,

@@ -26,8 +26,8 @@ pub const BOB: (&str, &str) = ("BOB", "bob-secret-key");
 pub struct ModelServer {
     pub model: Model,
     pub address: SocketAddr,
-    pub tokens: Arc<TokenService>,
-    pub shortage: Shortage,
+    pub token_service: Arc<TokenService>,
+    pub connection_shortage: Shortage,
     stop_tx: oneshot::Sender<()>,
     server_task: JoinHandle<()>,
 }
@@ -68,8 +68,8 @@ impl ModelServer {
         Self {
             model,
             address,
-            tokens: token_service,
-            shortage,
+            token_service,
+            connection_shortage: shortage,
             stop_tx,
             server_task,
         }

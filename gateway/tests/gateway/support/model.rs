@@ -12,21 +12,21 @@ use tenfour_encryption::DataKey;
 use tenfour_kms::KeyManager;
 use tenfour_metadata_client::api::cluster::{BucketChange, ClusterSuccess};
 use tenfour_metadata_client::api::index::{
-    AttributeChange, IndexDone, VersionEntry, VersionListEntry, VersionPage, VersionsRequest,
+    AttributeChange, IndexSuccess, VersionEntry, VersionListEntry, VersionPage, VersionsRequest,
 };
 use tenfour_metadata_client::api::{
     Bucket, BucketState, ClusterCommand, ClusterRejection, Config, IndexCommand, IndexQuery,
     IndexResponse, ListEntry, ListPage, ListRequest, Part, Precondition, UploadPartsPage,
     UploadView, User,
 };
-use tenfour_ops::attributes::split;
+use tenfour_ops::attributes::split_attributes;
 use tenfour_ops::encryption::EncryptionSettings;
 use tenfour_ops::transfer::{
-    Authorize, AuthorizedBucket, BodyStream, ComputedDigests, Destination, OpenObject, PutResult,
-    ReadError, ReadRange, Source, SourceError, WriteError,
+    Authorize, AuthorizedBucket, BodyStream, ComputedDigests, OpenObject, PutResult, ReadError,
+    ReadRange, Source, SourceError, WriteDestination, WriteError,
 };
 use tenfour_ops::transport::Transports;
-use tenfour_ops::{Backend, GroupSelector, MakeCommand, MakeQuery, OpError};
+use tenfour_ops::{Backend, CommandBuilder, GroupSelector, OpError, QueryBuilder};
 use tenfour_types::{
     Attributes, Body, BucketId, CommandId, ConfigVersion, ETag, Headers, LeaseId, Manifest,
     MetaGroupId, ObjectKey, UploadId, VersionId, VersionRef,
@@ -57,14 +57,14 @@ pub struct Model {
     /// Number of successful PUTs.
     pub put_count: Arc<AtomicUsize>,
     /// Wraps the objects' data keys. The object data itself is stored unencrypted.
-    keys: Arc<KeyManager>,
+    key_manager: Arc<KeyManager>,
     encryption: EncryptionSettings,
 }
 
 #[derive(Default)]
 struct State {
     config: Arc<Config>,
-    sequence: u64,
+    last_command_sequence: u64,
     objects: BTreeMap<(BucketId, String), Object>,
     uploads: BTreeMap<(BucketId, String, UploadId), Upload>,
     completed_uploads: BTreeMap<UploadId, ETag>,
@@ -85,10 +85,10 @@ struct Upload {
 
 impl State {
     fn next_command_id(&mut self) -> CommandId {
-        self.sequence += 1;
+        self.last_command_sequence += 1;
         CommandId {
             lease: LeaseId(1),
-            sequence: self.sequence,
+            sequence: self.last_command_sequence,
         }
     }
 
@@ -132,9 +132,9 @@ impl State {
         upload_key: (BucketId, String, UploadId),
         manifest: Manifest,
         attributes: Attributes,
-    ) -> Result<IndexDone, OpError> {
+    ) -> Result<IndexSuccess, OpError> {
         if let Some(&etag) = self.completed_uploads.get(&upload_key.2) {
-            return Ok(IndexDone::Completed {
+            return Ok(IndexSuccess::Completed {
                 version: manifest.version,
                 etag,
             });
@@ -159,7 +159,7 @@ impl State {
         }
         self.uploads.remove(&upload_key);
         self.completed_uploads.insert(upload_key.2, manifest.etag);
-        let completion = IndexDone::Completed {
+        let completion = IndexSuccess::Completed {
             version: manifest.version,
             etag: manifest.etag,
         };
@@ -179,7 +179,7 @@ impl Model {
     /// Creates a model with a master key.
     pub fn with_master_key(encryption: EncryptionSettings) -> Self {
         Self {
-            keys: Arc::new(KeyManager::new(&DataKey::random())),
+            key_manager: Arc::new(KeyManager::new(&DataKey::random())),
             encryption,
             ..Self::default()
         }
@@ -208,15 +208,15 @@ impl Model {
     }
 
     /// Returns (number of objects, number of incomplete multipart uploads).
-    pub fn counts(&self) -> (usize, usize) {
+    pub fn object_and_upload_counts(&self) -> (usize, usize) {
         let state = self.state.lock();
         (state.objects.len(), state.uploads.len())
     }
 
-    fn store(
+    fn store_object_or_part(
         &self,
         bucket: Bucket,
-        destination: Destination,
+        destination: WriteDestination,
         bytes: Vec<u8>,
         summary: tenfour_ops::transfer::BodySummary,
     ) -> Result<PutResult, WriteError> {
@@ -225,7 +225,7 @@ impl Model {
         let modified_ms = tenfour_ops::now_ms();
         let (etag, checksums, size) = (summary.etag, summary.checksums.clone(), bytes.len() as u64);
         match destination {
-            Destination::Object {
+            WriteDestination::Object {
                 key,
                 headers,
                 precondition,
@@ -236,7 +236,7 @@ impl Model {
                         OpError::NoSuchKey => WriteError::NoSuchKey,
                         _ => WriteError::PreconditionFailed,
                     })?;
-                let (headers, attributes) = split(headers);
+                let (headers, attributes) = split_attributes(headers);
                 let body = Body::Extents(Vec::new());
                 let manifest = Manifest {
                     version,
@@ -256,7 +256,7 @@ impl Model {
                 };
                 state.objects.insert((bucket.id, key.to_string()), object);
             }
-            Destination::Part {
+            WriteDestination::Part {
                 key,
                 upload,
                 number,
@@ -287,11 +287,11 @@ impl Model {
         })
     }
 
-    fn apply(
+    fn apply_index_command(
         &self,
         bucket: &AuthorizedBucket,
-        make_command: &MakeCommand<'_>,
-    ) -> Result<IndexDone, OpError> {
+        make_command: &CommandBuilder<'_>,
+    ) -> Result<IndexSuccess, OpError> {
         let mut state = self.state.lock();
         let command_id = state.next_command_id();
         match make_command(bucket, command_id) {
@@ -302,7 +302,7 @@ impl Model {
             } => {
                 state.check_precondition(bucket, key.as_str(), &precondition)?;
                 let existed = state.objects.remove(&(bucket, key.to_string())).is_some();
-                Ok(IndexDone::Deleted { existed })
+                Ok(IndexSuccess::Deleted { existed })
             }
             // The model keeps only the null version of each key. `conditions` holds the usual
             // precondition, and can also test the object's size and modification time.
@@ -317,15 +317,15 @@ impl Model {
                 let entry_key = (bucket, key.to_string());
                 let existing_manifest =
                     state.objects.get(&entry_key).map(|object| &object.manifest);
-                let field_matches =
+                let condition_holds =
                     |expected_value: Option<u64>, read_field: fn(&Manifest) -> u64| {
                         expected_value.is_none_or(|expected_value| {
                             existing_manifest
                                 .is_none_or(|existing| read_field(existing) == expected_value)
                         })
                     };
-                if !field_matches(conditions.size, |existing| existing.size)
-                    || !field_matches(conditions.modified_s, |existing| {
+                if !condition_holds(conditions.size, |existing| existing.size)
+                    || !condition_holds(conditions.modified_s, |existing| {
                         existing.modified_ms / 1000
                     })
                 {
@@ -334,7 +334,7 @@ impl Model {
                 if !matches!(version, Some(VersionRef::Id(_))) {
                     state.objects.remove(&entry_key);
                 }
-                Ok(IndexDone::VersionDeleted {
+                Ok(IndexSuccess::VersionDeleted {
                     id: None,
                     is_marker: false,
                 })
@@ -361,7 +361,7 @@ impl Model {
                         parts: BTreeMap::new(),
                     },
                 );
-                Ok(IndexDone::Done)
+                Ok(IndexSuccess::Done)
             }
             IndexCommand::CompleteUpload {
                 bucket,
@@ -382,7 +382,7 @@ impl Model {
                     Attributes::default(),
                 )
             }
-            IndexCommand::CompleteVersion {
+            IndexCommand::CompleteVersionedUpload {
                 bucket,
                 key,
                 upload,
@@ -431,7 +431,7 @@ impl Model {
                 }
                 let removed_upload = state.uploads.remove(&entry_key);
                 removed_upload
-                    .map(|_| IndexDone::Done)
+                    .map(|_| IndexSuccess::Done)
                     .ok_or(OpError::NoSuchUpload)
             }
             IndexCommand::ChangeAttributes {
@@ -445,7 +445,7 @@ impl Model {
                     .get_mut(&(bucket, key.to_string()))
                     .ok_or(OpError::NoSuchKey)?;
                 object.attributes.tags = tags;
-                Ok(IndexDone::Version(VersionId::default()))
+                Ok(IndexSuccess::Version(VersionId::default()))
             }
             other => Err(OpError::Invalid(format!(
                 "the model does not support the command {other:?}"
@@ -475,7 +475,7 @@ impl Model {
 /// Streams an object's data in small chunks.
 pub struct ModelBody {
     bytes: Bytes,
-    fails_midway: bool,
+    fails_at_last_chunk: bool,
 }
 
 #[async_trait::async_trait]
@@ -485,7 +485,7 @@ impl BodyStream for ModelBody {
             return None;
         }
         let chunk = self.bytes.split_to(self.bytes.len().min(100_000));
-        if self.fails_midway && self.bytes.is_empty() {
+        if self.fails_at_last_chunk && self.bytes.is_empty() {
             return Some(Err(ReadError::Unavailable("injected read failure".into())));
         }
         Some(Ok(chunk))
@@ -510,7 +510,7 @@ fn resolve_range(requested_range: ReadRange, object: &Object) -> Result<(u64, u6
 #[async_trait::async_trait]
 impl Backend for Model {
     fn keys(&self) -> Arc<KeyManager> {
-        self.keys.clone()
+        self.key_manager.clone()
     }
 
     fn encryption_settings(&self) -> EncryptionSettings {
@@ -535,7 +535,7 @@ impl Backend for Model {
     async fn put(
         &self,
         authorizer: &dyn Authorize,
-        destination: Destination,
+        destination: WriteDestination,
         source: &mut dyn Source,
     ) -> Result<PutResult, WriteError> {
         let bucket = self.authorize(authorizer)?;
@@ -544,7 +544,7 @@ impl Backend for Model {
         while (bytes.len() as u64) < source.size() {
             let read_future = source.read(&mut buffer);
             let read_result = match &destination {
-                Destination::Object { key, .. }
+                WriteDestination::Object { key, .. }
                     if key.as_str().ends_with(WRITE_TIMES_OUT_SUFFIX) =>
                 {
                     let read_result = tokio::time::timeout(SHORT_TIMEOUT, read_future).await;
@@ -567,7 +567,7 @@ impl Backend for Model {
                 crc64: Some(tenfour_erasure::crc64(&bytes)),
             })
             .await?;
-        let put_result = self.store(bucket, destination, bytes, summary)?;
+        let put_result = self.store_object_or_part(bucket, destination, bytes, summary)?;
         self.put_count.fetch_add(1, Ordering::Relaxed);
         self.hang_if_requested().await;
         Ok(put_result)
@@ -592,7 +592,7 @@ impl Backend for Model {
         let bytes = object.bytes.slice(range.0 as usize..range.1 as usize);
         let body = ModelBody {
             bytes,
-            fails_midway: key.as_str().ends_with(READ_FAILS_SUFFIX),
+            fails_at_last_chunk: key.as_str().ends_with(READ_FAILS_SUFFIX),
         };
         let part_count = object.part_sizes.as_ref().map(|parts| parts.len() as u32);
         let (manifest, attributes, transports) =
@@ -613,11 +613,11 @@ impl Backend for Model {
         &self,
         authorizer: &dyn Authorize,
         _: &ObjectKey,
-        make_command: &MakeCommand<'_>,
-    ) -> Result<IndexDone, OpError> {
+        make_command: &CommandBuilder<'_>,
+    ) -> Result<IndexSuccess, OpError> {
         let bucket = self.authorize(authorizer)?;
-        let result = self.apply(&self.authorized_bucket(bucket), make_command)?;
-        if matches!(result, IndexDone::Deleted { .. }) {
+        let result = self.apply_index_command(&self.authorized_bucket(bucket), make_command)?;
+        if matches!(result, IndexSuccess::Deleted { .. }) {
             self.hang_if_requested().await;
         }
         Ok(result)
@@ -627,7 +627,7 @@ impl Backend for Model {
         &self,
         authorizer: &dyn Authorize,
         _: GroupSelector<'_>,
-        make_query: &MakeQuery<'_>,
+        make_query: &QueryBuilder<'_>,
     ) -> Result<IndexResponse, OpError> {
         let bucket = self.authorize(authorizer)?;
         let state = self.state.lock();
@@ -700,7 +700,7 @@ impl Backend for Model {
 
     async fn list(&self, request: ListRequest) -> Result<(ConfigVersion, ListPage), OpError> {
         let state = self.state.lock();
-        let (mut page, mut seen_keys) = (ListPage::default(), BTreeSet::new());
+        let (mut page, mut seen_keys_and_prefixes) = (ListPage::default(), BTreeSet::new());
         for ((_, key), object) in state
             .objects
             .iter()
@@ -734,7 +734,7 @@ impl Backend for Model {
                 .after
                 .as_deref()
                 .is_none_or(|after| entry.sort_key() > after);
-            if !is_after_marker || !seen_keys.insert(entry.sort_key().to_owned()) {
+            if !is_after_marker || !seen_keys_and_prefixes.insert(entry.sort_key().to_owned()) {
                 continue;
             }
             if page.entries.len() == request.limit as usize {
@@ -778,7 +778,7 @@ impl Backend for Model {
                 modified_ms,
                 checksums,
             }
-            | ListEntry::ObjectInClass {
+            | ListEntry::ObjectWithStorageClass {
                 key,
                 size,
                 etag,

@@ -12,10 +12,10 @@ use tenfour_rdma::{
     ClusterKey, ConnectError, ConnectOptions, Connection, Domain, DomainConfig, Endpoint, Frozen,
     Provider, Received,
 };
-use tenfour_types::native::login::{Secrets, SigningKey, format_date, transport_code};
+use tenfour_types::native::login::{LoginSecrets, SigningKey, format_date, transport_code};
 use tenfour_types::native::{
-    Greeting, Login, LoginResponse, Opener, PUBLIC_HANDSHAKE_KEY, Refusal, Request, Sealer,
-    ToClient, ToGateway, Welcome,
+    FrameSigner, FrameVerifier, Greeting, Login, LoginResponse, PUBLIC_HANDSHAKE_KEY, Refusal,
+    Request, ToClient, ToGateway, Welcome,
 };
 use tenfour_types::{TimeScale, Wire as _};
 use tokio::sync::oneshot;
@@ -70,7 +70,7 @@ impl RdmaTestServer {
         }
     }
 
-    pub async fn for_gateway(gateway: Gateway) -> Self {
+    pub async fn start_with_gateway(gateway: Gateway) -> Self {
         let request_counters = gateway.counters().requests.clone();
         Self::start(gateway, |config| config.request_counters = request_counters).await
     }
@@ -131,7 +131,7 @@ pub fn rdma_device_endpoint() -> Option<Endpoint> {
 }
 
 /// Returns `duration`, multiplied by 10 when running in the test VM.
-pub fn scaled(duration: Duration) -> Duration {
+pub fn scaled_for_vm(duration: Duration) -> Duration {
     if std::env::var_os("RXE_GUEST").is_some() {
         duration * 10
     } else {
@@ -143,7 +143,7 @@ pub async fn eventually(description: &str, mut condition: impl FnMut() -> bool) 
     let start_time = Instant::now();
     while !condition() {
         assert!(
-            start_time.elapsed() < scaled(Duration::from_secs(20)),
+            start_time.elapsed() < scaled_for_vm(Duration::from_secs(20)),
             "timed out after 20 s waiting for this condition: {description}"
         );
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -157,7 +157,7 @@ pub async fn retry_until(description: &str, mut attempt: impl AsyncFnMut() -> bo
     let start_time = Instant::now();
     while !attempt().await {
         assert!(
-            start_time.elapsed() < scaled(Duration::from_secs(60)),
+            start_time.elapsed() < scaled_for_vm(Duration::from_secs(60)),
             "no attempt in 60 s had this outcome: {description}"
         );
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -168,12 +168,12 @@ pub async fn retry_until(description: &str, mut attempt: impl AsyncFnMut() -> bo
 pub struct RawClient {
     pub domain: Domain,
     pub connection: Connection,
-    pub sealer: Sealer,
-    pub opener: Opener,
+    pub sealer: FrameSigner,
+    pub opener: FrameVerifier,
     pub welcome: Welcome,
 }
 
-pub fn open_domain(provider: Provider) -> Domain {
+pub fn open_client_domain(provider: Provider) -> Domain {
     let key = ClusterKey::from_bytes(PUBLIC_HANDSHAKE_KEY);
     Domain::open(DomainConfig::new(provider, "raw", key, 4 << 20)).unwrap()
 }
@@ -205,7 +205,7 @@ pub async fn connect_unauthenticated(
                 return (connection, client_greeting, server_greeting);
             }
             Err(ConnectError::Rejected | ConnectError::TooMany)
-                if start_time.elapsed() < scaled(Duration::from_secs(20)) =>
+                if start_time.elapsed() < scaled_for_vm(Duration::from_secs(20)) =>
             {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
@@ -219,10 +219,10 @@ pub fn derive_secrets(
     greetings: (&Greeting, &Greeting),
     user: (&str, &str),
     date: &str,
-) -> Secrets {
+) -> LoginSecrets {
     let key = SigningKey::derive(user.1, date, "us-east-1");
     let transport = transport_code(&connection.provider().to_string());
-    Secrets::new(
+    LoginSecrets::new(
         key,
         greetings.0,
         greetings.1,
@@ -231,7 +231,7 @@ pub fn derive_secrets(
     )
 }
 
-pub fn login_request(secrets: &Secrets, access_key: &str, date: &str) -> Login {
+pub fn login_request(secrets: &LoginSecrets, access_key: &str, date: &str) -> Login {
     Login {
         access_key: access_key.to_owned(),
         date: date.to_owned(),
@@ -251,7 +251,7 @@ pub async fn send_login(connection: &Connection, login: &Login) -> Option<LoginR
 
 impl RawClient {
     pub async fn log_in(endpoint: &Endpoint, user: (&str, &str)) -> Result<Self, Refusal> {
-        Self::log_in_with(open_domain(endpoint.provider()), endpoint, user).await
+        Self::log_in_with(open_client_domain(endpoint.provider()), endpoint, user).await
     }
 
     pub async fn log_in_with(
@@ -274,7 +274,10 @@ impl RawClient {
             None => panic!("the gateway disconnected during login"),
         }
         let keys = secrets.session_keys();
-        let (sealer, opener) = (Sealer::new(keys.to_gateway), Opener::new(keys.to_client));
+        let (sealer, opener) = (
+            FrameSigner::new(keys.to_gateway),
+            FrameVerifier::new(keys.to_client),
+        );
         let welcome = Welcome {
             slots: Vec::new(),
             requests_max: 0,
@@ -334,8 +337,11 @@ impl RawClient {
 
     /// Asserts that the gateway closes the connection.
     pub async fn assert_disconnected(&mut self) {
-        let wait_result =
-            tokio::time::timeout(scaled(Duration::from_secs(5)), self.connection.closed()).await;
+        let wait_result = tokio::time::timeout(
+            scaled_for_vm(Duration::from_secs(5)),
+            self.connection.closed(),
+        )
+        .await;
         assert!(
             wait_result.is_ok(),
             "the gateway did not close the connection"

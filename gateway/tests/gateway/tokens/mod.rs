@@ -37,19 +37,19 @@ async fn send_ok(request: TestRequest, server: &ModelServer) -> TestResponse {
     response
 }
 
-async fn with_photos_bucket(server: ModelServer) -> ModelServer {
+async fn create_photos_bucket(server: ModelServer) -> ModelServer {
     send_ok(TestRequest::new("PUT", "/photos", ALICE), &server).await;
     server
 }
 
-fn put_request(path: &str, token: &str) -> TestRequest {
+fn rdma_put_request(path: &str, token: &str) -> TestRequest {
     TestRequest::new("PUT", path, ALICE)
         .header("content-length", "0")
         .header(TOKEN_HEADER, token)
 }
 
 /// Returns the response's HTTP status, S3 error code and `x-amz-rdma-reply` header.
-fn outcome(response: &TestResponse) -> (u16, String, Option<&str>) {
+fn status_code_and_rdma_reply(response: &TestResponse) -> (u16, String, Option<&str>) {
     let reply = response
         .headers
         .get(REPLY_HEADER)

@@ -3,8 +3,8 @@
 //! must store nothing and leave existing objects and uploads unchanged.
 
 use super::{
-    DC_TOKEN, REPLY_HEADER, TOKEN_HEADER, create_upload, outcome, put_request, queue_pair_token,
-    read_over_http, send_ok, with_photos_bucket,
+    DC_TOKEN, REPLY_HEADER, TOKEN_HEADER, create_photos_bucket, create_upload, queue_pair_token,
+    rdma_put_request, read_over_http, send_ok, status_code_and_rdma_reply,
 };
 use crate::support::client::TestRequest;
 use crate::support::model::Model;
@@ -41,7 +41,7 @@ fn unservable_tokens() -> Vec<String> {
 }
 
 async fn start_server() -> ModelServer {
-    with_photos_bucket(ModelServer::start().await).await
+    create_photos_bucket(ModelServer::start().await).await
 }
 
 #[tokio::test]
@@ -54,7 +54,7 @@ async fn unservable_put_is_501_and_stores_nothing() {
     .await;
     let upload_id = create_upload(&server, "/photos/parts").await;
     let counts_before = (
-        server.model.counts(),
+        server.model.object_and_upload_counts(),
         server.model.put_count.load(Ordering::SeqCst),
     );
     for token in unservable_tokens() {
@@ -63,9 +63,9 @@ async fn unservable_put_is_501_and_stores_nothing() {
             "/photos/old",
             &format!("/photos/parts?partNumber=1&uploadId={upload_id}"),
         ] {
-            let response = put_request(path, &token).send(server.address).await;
+            let response = rdma_put_request(path, &token).send(server.address).await;
             assert_eq!(
-                outcome(&response),
+                status_code_and_rdma_reply(&response),
                 (501, "RDMANotSupported".into(), Some("501")),
                 "{path} {token}"
             );
@@ -78,7 +78,7 @@ async fn unservable_put_is_501_and_stores_nothing() {
     }
     assert_eq!(
         (
-            server.model.counts(),
+            server.model.object_and_upload_counts(),
             server.model.put_count.load(Ordering::SeqCst)
         ),
         counts_before
@@ -99,7 +99,7 @@ async fn unservable_put_is_501_and_stores_nothing() {
 }
 
 #[tokio::test]
-async fn malformed_descriptor_is_400_on_all_data_paths() {
+async fn malformed_descriptor_is_400_for_put_upload_part_and_get() {
     let server = start_server().await;
     send_ok(
         TestRequest::new("PUT", "/photos/old", ALICE).body("old"),
@@ -108,7 +108,7 @@ async fn malformed_descriptor_is_400_on_all_data_paths() {
     .await;
     let upload_id = create_upload(&server, "/photos/parts").await;
     let counts_before = (
-        server.model.counts(),
+        server.model.object_and_upload_counts(),
         server.model.put_count.load(Ordering::SeqCst),
     );
     let zero_length_token = format!("rc:{}:0:0:1", "00".repeat(16));
@@ -123,20 +123,20 @@ async fn malformed_descriptor_is_400_on_all_data_paths() {
     ] {
         let part_path = format!("/photos/parts?partNumber=1&uploadId={upload_id}");
         for path in ["/photos/new", "/photos/old", &part_path] {
-            let response = put_request(path, token).send(server.address).await;
+            let response = rdma_put_request(path, token).send(server.address).await;
             assert_eq!(
-                outcome(&response),
+                status_code_and_rdma_reply(&response),
                 (400, "InvalidRDMAToken".into(), None),
                 "{path} {token}"
             );
         }
-        let request_with_body = put_request("/photos/new", token).body("a body beside it");
+        let request_with_body = rdma_put_request("/photos/new", token).body("a body beside it");
         let request_with_body = TestRequest {
             headers: vec![(TOKEN_HEADER.into(), token.into())],
             ..request_with_body
         };
         assert_eq!(
-            outcome(&request_with_body.send(server.address).await).1,
+            status_code_and_rdma_reply(&request_with_body.send(server.address).await).1,
             "InvalidRDMAToken",
             "{token}"
         );
@@ -145,14 +145,14 @@ async fn malformed_descriptor_is_400_on_all_data_paths() {
             .send(server.address)
             .await;
         assert_eq!(
-            outcome(&get_response),
+            status_code_and_rdma_reply(&get_response),
             (400, "InvalidRDMAToken".into(), None),
             "{token}"
         );
     }
     assert_eq!(
         (
-            server.model.counts(),
+            server.model.object_and_upload_counts(),
             server.model.put_count.load(Ordering::SeqCst)
         ),
         counts_before
@@ -172,35 +172,44 @@ async fn descriptor_header_must_be_signed_and_sent_once() {
             .header("content-length", "0")
             .unsigned_header(TOKEN_HEADER, &token);
         let response = unsigned_request.send(server.address).await;
-        assert_eq!(outcome(&response), (403, "AccessDenied".into(), None));
+        assert_eq!(
+            status_code_and_rdma_reply(&response),
+            (403, "AccessDenied".into(), None)
+        );
         let get_response = TestRequest::new("GET", "/photos/k", ALICE)
             .unsigned_header(TOKEN_HEADER, &token)
             .send(server.address)
             .await;
-        assert_eq!(outcome(&get_response), (403, "AccessDenied".into(), None));
-        let duplicate_response = put_request("/photos/k", &token)
+        assert_eq!(
+            status_code_and_rdma_reply(&get_response),
+            (403, "AccessDenied".into(), None)
+        );
+        let duplicate_header_response = rdma_put_request("/photos/k", &token)
             .unsigned_header(TOKEN_HEADER, &token)
             .send(server.address)
             .await;
-        assert_eq!(outcome(&duplicate_response).1, "InvalidRequest");
+        assert_eq!(
+            status_code_and_rdma_reply(&duplicate_header_response).1,
+            "InvalidRequest"
+        );
         let wrong_secret_request = TestRequest {
             credentials: (ALICE.0.into(), "wrong".into()),
-            ..put_request("/photos/k", &token)
+            ..rdma_put_request("/photos/k", &token)
         };
         assert_eq!(
-            outcome(&wrong_secret_request.send(server.address).await).1,
+            status_code_and_rdma_reply(&wrong_secret_request.send(server.address).await).1,
             "SignatureDoesNotMatch"
         );
         let other_user_request = TestRequest {
             credentials: (BOB.0.into(), BOB.1.into()),
-            ..put_request("/photos/k", &token)
+            ..rdma_put_request("/photos/k", &token)
         };
         assert_eq!(
-            outcome(&other_user_request.send(server.address).await).1,
+            status_code_and_rdma_reply(&other_user_request.send(server.address).await).1,
             "AccessDenied"
         );
     }
-    assert_eq!(server.model.counts(), (0, 0));
+    assert_eq!(server.model.object_and_upload_counts(), (0, 0));
     server.stop().await;
 }
 
@@ -278,7 +287,7 @@ async fn unservable_get_falls_back_to_http_with_reason() {
             ""
         );
         assert_eq!(
-            outcome(&get_request("/photos/none").send(server.address).await).1,
+            status_code_and_rdma_reply(&get_request("/photos/none").send(server.address).await).1,
             "NoSuchKey"
         );
     }
@@ -352,7 +361,7 @@ async fn body_with_descriptor_is_stored_or_rejected_never_replaced() {
     }
     let rc_token = unservable_tokens().pop().unwrap();
     assert_eq!(
-        outcome(
+        status_code_and_rdma_reply(
             &request_with_token(&rc_token, "/photos/k")
                 .send(server.address)
                 .await
@@ -361,7 +370,7 @@ async fn body_with_descriptor_is_stored_or_rejected_never_replaced() {
         "InvalidRequest"
     );
     // The body is empty, but its aws-chunked framing still conflicts with the descriptor.
-    let chunked_request = put_request("/photos/k", &rc_token);
+    let chunked_request = rdma_put_request("/photos/k", &rc_token);
     let chunked_request = TestRequest {
         headers: vec![(TOKEN_HEADER.into(), rc_token.clone())],
         ..chunked_request
@@ -372,25 +381,28 @@ async fn body_with_descriptor_is_stored_or_rejected_never_replaced() {
         .payload_hash("STREAMING-UNSIGNED-PAYLOAD-TRAILER")
         .body("0\r\nx-amz-checksum-crc32:AAAAAA==\r\n\r\n");
     assert_eq!(
-        outcome(&chunked_request.send(server.address).await).1,
+        status_code_and_rdma_reply(&chunked_request.send(server.address).await).1,
         "InvalidRequest"
     );
-    let hashed_payload_response = put_request("/photos/k", &rc_token)
+    let hashed_payload_response = rdma_put_request("/photos/k", &rc_token)
         .payload_hash(&"ab".repeat(32))
         .send(server.address)
         .await;
-    assert_eq!(outcome(&hashed_payload_response).1, "InvalidRequest");
+    assert_eq!(
+        status_code_and_rdma_reply(&hashed_payload_response).1,
+        "InvalidRequest"
+    );
     // The request announces a trailing checksum, but has no body that could carry the trailer.
     for algorithm in ["crc32", "sha512"] {
-        let trailer_request = put_request("/photos/k", &rc_token)
+        let trailer_request = rdma_put_request("/photos/k", &rc_token)
             .header("x-amz-trailer", &format!("x-amz-checksum-{algorithm}"));
         assert_eq!(
-            outcome(&trailer_request.send(server.address).await).1,
+            status_code_and_rdma_reply(&trailer_request.send(server.address).await).1,
             "InvalidRequest",
             "{algorithm}"
         );
     }
-    assert_eq!(server.model.counts(), (0, 0));
+    assert_eq!(server.model.object_and_upload_counts(), (0, 0));
     server.stop().await;
 }
 
@@ -404,14 +416,14 @@ fn connect_request() -> TestRequest {
         .header("x-amz-rdma-psn", "00a1b2")
 }
 
-fn prepare_request(target: &str, op: &str) -> TestRequest {
+fn prepare_request(object_path: &str, op: &str) -> TestRequest {
     control_request("/.hipobj-rc/prepare")
         .header("x-amz-rdma-protocol", "hipobj-rc-v2")
         .header(TOKEN_HEADER, &queue_pair_token())
         .header("x-amz-rdma-psn", "00a1b2")
         .header("x-amz-rdma-cookie", "deadbeef")
         .header("x-amz-rdma-op", op)
-        .header("x-amz-rdma-target", target)
+        .header("x-amz-rdma-target", object_path)
         .header("x-amz-rdma-size", "5")
 }
 
@@ -431,7 +443,7 @@ async fn control_requests_are_authenticated_and_validated() {
                 .send(server.address)
                 .await;
             assert_eq!(
-                outcome(&wrong_secret_response).1,
+                status_code_and_rdma_reply(&wrong_secret_response).1,
                 "SignatureDoesNotMatch",
                 "{path}"
             );
@@ -439,7 +451,7 @@ async fn control_requests_are_authenticated_and_validated() {
                 .send(server.address)
                 .await;
             assert_eq!(
-                outcome(&unknown_user_response).1,
+                status_code_and_rdma_reply(&unknown_user_response).1,
                 "InvalidAccessKeyId",
                 "{path}"
             );
@@ -447,7 +459,11 @@ async fn control_requests_are_authenticated_and_validated() {
                 .unsigned_header("x-amz-rdma-psn", "1")
                 .send(server.address)
                 .await;
-            assert_eq!(outcome(&unsigned_response).1, "AccessDenied", "{path}");
+            assert_eq!(
+                status_code_and_rdma_reply(&unsigned_response).1,
+                "AccessDenied",
+                "{path}"
+            );
         }
         for method in ["GET", "PUT", "DELETE", "HEAD"] {
             let response = TestRequest::new(method, path, ALICE)
@@ -463,12 +479,20 @@ async fn control_requests_are_authenticated_and_validated() {
             .body("x")
             .send(server.address)
             .await;
-        assert_eq!(outcome(&with_body_response).1, "InvalidRequest", "{path}");
+        assert_eq!(
+            status_code_and_rdma_reply(&with_body_response).1,
+            "InvalidRequest",
+            "{path}"
+        );
         let bad_checksum_response = control_request(path)
             .header("x-amz-checksum-crc32", "DUoRhQ==")
             .send(server.address)
             .await;
-        assert_eq!(outcome(&bad_checksum_response).1, "BadDigest", "{path}");
+        assert_eq!(
+            status_code_and_rdma_reply(&bad_checksum_response).1,
+            "BadDigest",
+            "{path}"
+        );
     }
     let response = control_request("/.s3rdma-rc/other")
         .send(server.address)
@@ -481,12 +505,12 @@ async fn control_requests_are_authenticated_and_validated() {
             .code(),
         "InvalidBucketName"
     );
-    assert_eq!(server.model.counts(), (0, 0));
+    assert_eq!(server.model.object_and_upload_counts(), (0, 0));
     server.stop().await;
 }
 
 #[tokio::test]
-async fn gateway_without_rdma_declines_in_each_protocols_format() {
+async fn gateway_without_rdma_declines_s3rdma_and_hipobject_sessions() {
     let server = start_server().await;
     send_ok(
         TestRequest::new("PUT", "/photos/k", ALICE).body("hello world"),
@@ -495,13 +519,13 @@ async fn gateway_without_rdma_declines_in_each_protocols_format() {
     .await;
     let response = connect_request().send(server.address).await;
     assert_eq!(
-        outcome(&response),
+        status_code_and_rdma_reply(&response),
         (501, "RDMANotSupported".into(), Some("501"))
     );
     for (target, op) in [("/photos/k", "GET"), ("/photos/new", "PUT")] {
         let response = prepare_request(target, op).send(server.address).await;
         assert_eq!(
-            outcome(&response),
+            status_code_and_rdma_reply(&response),
             (501, "RDMANotSupported".into(), Some("501")),
             "{op}"
         );
@@ -525,7 +549,7 @@ async fn gateway_without_rdma_declines_in_each_protocols_format() {
         .send(server.address)
         .await;
     assert_eq!(
-        outcome(&ready_response),
+        status_code_and_rdma_reply(&ready_response),
         (404, "NoSuchRDMASession".into(), None)
     );
     for path in ["/.hipobj-rc/cancel", "/.s3rdma-rc/disconnect"] {
@@ -536,7 +560,7 @@ async fn gateway_without_rdma_declines_in_each_protocols_format() {
     }
     assert_eq!(
         (
-            server.model.counts().0,
+            server.model.object_and_upload_counts().0,
             read_over_http(&server, "/photos/new").await
         ),
         (1, None)
@@ -642,7 +666,7 @@ async fn invalid_control_requests_get_specific_errors() {
             request.headers
         );
     }
-    assert_eq!(server.model.counts(), (1, 0));
+    assert_eq!(server.model.object_and_upload_counts(), (1, 0));
     server.stop().await;
 }
 
@@ -655,7 +679,7 @@ async fn virtual_hosted_key_may_match_a_control_path() {
         domain: Some("s3.test".to_owned()),
         ..HttpConfig::default()
     };
-    let server = with_photos_bucket(ModelServer::with_model(model, config).await).await;
+    let server = create_photos_bucket(ModelServer::with_model(model, config).await).await;
     let address = server.address;
     let mut request = TestRequest::new("PUT", "/.s3rdma-rc/connect", ALICE).body("a key");
     request
@@ -686,7 +710,7 @@ async fn missing_device_is_reported_with_reason() {
     let counters = token_config.counters.clone();
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
-    let server = with_photos_bucket(
+    let server = create_photos_bucket(
         ModelServer::with_model(
             model,
             HttpConfig {
@@ -705,11 +729,11 @@ async fn missing_device_is_reported_with_reason() {
     for request in [
         connect_request(),
         prepare_request("/photos/k", "GET"),
-        put_request("/photos/new", &unservable_tokens().pop().unwrap()),
+        rdma_put_request("/photos/new", &unservable_tokens().pop().unwrap()),
     ] {
         let response = request.send(server.address).await;
         assert_eq!(
-            outcome(&response),
+            status_code_and_rdma_reply(&response),
             (501, "RDMANotSupported".into(), Some("501"))
         );
         assert!(
@@ -729,6 +753,6 @@ async fn missing_device_is_reported_with_reason() {
         ("hello", &"501".parse().unwrap())
     );
     assert_eq!(counters.declined_requests.load(Ordering::SeqCst), 4);
-    assert_eq!(server.model.counts(), (1, 0));
+    assert_eq!(server.model.object_and_upload_counts(), (1, 0));
     server.stop().await;
 }

@@ -6,7 +6,8 @@
 #![allow(clippy::drop_non_drop)]
 
 use super::{
-    TOKEN_HEADER, create_upload, outcome, put_request, read_over_http, send_ok, with_photos_bucket,
+    TOKEN_HEADER, create_photos_bucket, create_upload, rdma_put_request, read_over_http, send_ok,
+    status_code_and_rdma_reply,
 };
 use crate::support::client::{TestRequest, TestResponse};
 use crate::support::front::bind_http;
@@ -27,7 +28,7 @@ use tenfour_rdma::{
 };
 use tenfour_s3::HttpConfig;
 use tenfour_types::TimeScale;
-use tenfour_types::rdma_token::control::{Connect, Connected};
+use tenfour_types::rdma_token::control::{Connect, ConnectResponse};
 use tenfour_types::rdma_token::{Psn, QueuePairToken, RcToken};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -37,7 +38,7 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the factor by which timeouts are scaled on this machine. The first call also applies the
 /// factor to the whole process.
-fn time_scale() -> u32 {
+fn init_time_scale() -> u32 {
     static TIME_SCALE: OnceLock<u32> = OnceLock::new();
     *TIME_SCALE.get_or_init(|| {
         let factor = if std::env::var_os("RXE_GUEST").is_some() {
@@ -53,13 +54,13 @@ fn time_scale() -> u32 {
 }
 
 async fn with_timeout<F: Future>(future: F) -> F::Output {
-    timeout(TEST_TIMEOUT * time_scale(), future)
+    timeout(TEST_TIMEOUT * init_time_scale(), future)
         .await
         .expect(TIMEOUT_MESSAGE)
 }
 
 async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
-    for _ in 0..3000 * time_scale() {
+    for _ in 0..3000 * init_time_scale() {
         if condition() {
             return;
         }
@@ -69,7 +70,7 @@ async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
 }
 
 fn token_config() -> TokenConfig {
-    time_scale();
+    init_time_scale();
     TokenConfig {
         memory_bytes: 64 << 20,
         ..TokenConfig::default()
@@ -80,7 +81,7 @@ async fn start(token_config: TokenConfig) -> ModelServer {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
     model.add_user(BOB.0, BOB.1, false);
-    with_photos_bucket(
+    create_photos_bucket(
         ModelServer::with_model(
             model,
             HttpConfig {
@@ -107,7 +108,7 @@ async fn copy_to_registered_buffer(client: &TokenClient, bytes: &[u8]) -> Frozen
 
 /// Waits until the gateway has released all RDMA sessions and their buffers.
 async fn wait_for_sessions_to_end(server: &ModelServer) {
-    let token_service = server.tokens.clone();
+    let token_service = server.token_service.clone();
     eventually("all sessions have ended", || {
         token_service.session_count() == 0 && token_service.used_bytes() == 0
     })
@@ -123,7 +124,7 @@ async fn put_with_descriptor(
     size: u64,
     path: &str,
 ) -> TestResponse {
-    put_request(path, &connection.token(remote_address, size).to_string())
+    rdma_put_request(path, &connection.token(remote_address, size).to_string())
         .send(server.address)
         .await
 }
@@ -175,8 +176,11 @@ async fn round_trip_objects(
             .await
             .unwrap();
         assert_eq!(hipobject_put_result.etag, put_result.etag);
-        let path = format!("agreed/{size}%20of%20%C3%A4");
-        assert!(http_get(&path).await == bytes, "{hipobject_key} over HTTP");
+        let encoded_hipobject_key = format!("agreed/{size}%20of%20%C3%A4");
+        assert!(
+            http_get(&encoded_hipobject_key).await == bytes,
+            "{hipobject_key} over HTTP"
+        );
         drop(body);
         // Read each object back with the other protocol.
         let buffer = client.buffer(size + 7).await.unwrap();
@@ -242,7 +246,7 @@ async fn objects_of_every_size_round_trip_in_both_protocols() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn real_cluster_stores_rdma_uploads() {
-    time_scale();
+    init_time_scale();
     with_timeout(async {
         let cluster = Cluster::start(14, 1).await;
         let gateway = cluster.gateway().await;
@@ -302,7 +306,7 @@ async fn real_cluster_stores_rdma_uploads() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
-async fn ranges_checksums_conditions_and_parts_match_s3() {
+async fn ranges_checksums_preconditions_and_multipart_work_over_rdma() {
     with_timeout(async {
         let server = start(token_config()).await;
         let client = open_client(server.address, ALICE, 32 << 20);
@@ -497,7 +501,7 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
                     )
                     .await;
                     assert_eq!(
-                        outcome(&response),
+                        status_code_and_rdma_reply(&response),
                         (500, "RDMATransferFailed".into(), None),
                         "{fault}"
                     );
@@ -523,7 +527,7 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
             )
             .await;
             assert_eq!(
-                outcome(&response),
+                status_code_and_rdma_reply(&response),
                 (500, "RDMATransferFailed".into(), None),
                 "{fault}"
             );
@@ -538,7 +542,10 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
                 "/photos/old",
             )
             .await;
-            assert_eq!(outcome(&retry_response).1, "InvalidRDMAToken");
+            assert_eq!(
+                status_code_and_rdma_reply(&retry_response).1,
+                "InvalidRDMAToken"
+            );
         }
         // A GET into memory that is not writable.
         let connection = client.connect().await.unwrap();
@@ -551,7 +558,7 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
             .send(server.address)
             .await;
         assert_eq!(
-            outcome(&get_response),
+            status_code_and_rdma_reply(&get_response),
             (500, "RDMATransferFailed".into(), None)
         );
         assert!(
@@ -564,7 +571,7 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
             read_over_http(&server, "/photos/old").await.unwrap(),
             b"old"
         );
-        assert_eq!(server.model.counts(), (1, 0));
+        assert_eq!(server.model.object_and_upload_counts(), (1, 0));
         // Later requests are unaffected.
         let connection = client.connect().await.unwrap();
         connection
@@ -612,7 +619,10 @@ async fn disconnected_or_idle_client_fails_only_its_own_transfer() {
             "/photos/old",
         );
         let (response, ()) = tokio::join!(put_future, close_queue_pair);
-        assert_eq!(outcome(&response), (500, "RDMATransferFailed".into(), None));
+        assert_eq!(
+            status_code_and_rdma_reply(&response),
+            (500, "RDMATransferFailed".into(), None)
+        );
         drop(grant);
         // A client connects, and then stays idle.
         let idle_connection = client.connect().await.unwrap();
@@ -621,15 +631,18 @@ async fn disconnected_or_idle_client_fails_only_its_own_transfer() {
         let closed_connection = client.connect().await.unwrap();
         closed_connection.pair().close();
         let transfer = PreparedTransfer::prepare(&server, &client, "/photos/new", 1 << 20).await;
-        assert!(server.tokens.used_bytes() >= 1 << 20);
+        assert!(server.token_service.used_bytes() >= 1 << 20);
         wait_for_sessions_to_end(&server).await;
         transfer.assert_cannot_write().await;
         // A client sends the `ready` request, but never writes.
-        let silent_transfer =
+        let unwritten_transfer =
             PreparedTransfer::prepare(&server, &client, "/photos/new", 1 << 20).await;
-        let response = silent_transfer.send_ready(&server).await;
-        assert_eq!(outcome(&response), (500, "RDMATransferFailed".into(), None));
-        silent_transfer.assert_cannot_write().await;
+        let response = unwritten_transfer.send_ready(&server).await;
+        assert_eq!(
+            status_code_and_rdma_reply(&response),
+            (500, "RDMATransferFailed".into(), None)
+        );
+        unwritten_transfer.assert_cannot_write().await;
         drop((idle_connection, closed_connection));
         wait_for_sessions_to_end(&server).await;
         assert_eq!(
@@ -648,7 +661,7 @@ async fn disconnected_or_idle_client_fails_only_its_own_transfer() {
 async fn open_half_connected_queue_pair(
     server: &ModelServer,
     domain: &ForeignDomain,
-) -> (ForeignPair, Connected) {
+) -> (ForeignPair, ConnectResponse) {
     let queue_pair = domain
         .create_queue_pair(PeerAccess::ReadWrite, None)
         .unwrap();
@@ -673,12 +686,15 @@ async fn open_half_connected_queue_pair(
     let headers: Vec<_> = ["x-amz-rdma-session", "x-amz-rdma-reply", "x-amz-rdma-psn"]
         .map(|name| (name, response.headers[name].to_str().unwrap().to_owned()))
         .into();
-    (queue_pair, Connected::from_headers(&headers[..]).unwrap())
+    (
+        queue_pair,
+        ConnectResponse::from_headers(&headers[..]).unwrap(),
+    )
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
-async fn no_data_moves_after_an_error_response() {
+async fn error_response_waits_for_rdma_operations_in_flight() {
     with_timeout(async {
         let server = start(token_config()).await;
         let bytes = pattern(11, 1_200_000);
@@ -693,7 +709,7 @@ async fn no_data_moves_after_an_error_response() {
         .await;
         let domain = open_raw_domain();
         for (method, path) in [("GET", &failing_read_path), ("PUT", &failing_write_path)] {
-            let (queue_pair, gateway_connection) = open_half_connected_queue_pair(&server, &domain).await;
+            let (queue_pair, gateway_end) = open_half_connected_queue_pair(&server, &domain).await;
             let buffer = domain.pool().try_lease(bytes.len()).unwrap();
             let (write_grant, read_grant) = match method {
                 "GET" => (Some(queue_pair.expose_for_write(buffer).unwrap()), None),
@@ -704,7 +720,7 @@ async fn no_data_moves_after_an_error_response() {
                 .map(ExposedMemory::remote_address)
                 .or(read_grant.as_ref().map(ExposedMemory::remote_address))
                 .unwrap();
-            let (session, size) = (gateway_connection.session, bytes.len() as u64);
+            let (session, size) = (gateway_end.session, bytes.len() as u64);
             let token = RcToken {
                 session,
                 address: remote_address.address,
@@ -717,16 +733,16 @@ async fn no_data_moves_after_an_error_response() {
             };
             let (failing_request, address) = (build_request(path), server.address);
             let request_task = tokio::spawn(async move { failing_request.send(address).await });
-            tokio::time::sleep(Duration::from_millis(300) * time_scale()).await;
+            tokio::time::sleep(Duration::from_millis(300) * init_time_scale()).await;
             assert!(
                 !request_task.is_finished(),
                 "{method}: the gateway responded while its RDMA operations were still in flight"
             );
             let QueuePairAddress { port, lid, .. } = queue_pair.local_address();
             let (number, gid, psn) = (
-                gateway_connection.queue_pair.number,
-                gateway_connection.queue_pair.gid,
-                gateway_connection.psn.get(),
+                gateway_end.queue_pair.number,
+                gateway_end.queue_pair.gid,
+                gateway_end.psn.get(),
             );
             queue_pair.connect(QueuePairAddress {
                 number,
@@ -775,7 +791,7 @@ struct PreparedTransfer {
     domain: ForeignDomain,
     queue_pair: ForeignPair,
     session: String,
-    remote: RemoteAddress,
+    gateway_buffer: RemoteAddress,
     bytes: usize,
 }
 
@@ -783,7 +799,7 @@ impl PreparedTransfer {
     async fn prepare(
         model_server: &ModelServer,
         _: &TokenClient,
-        target: &str,
+        object_path: &str,
         size: usize,
     ) -> Self {
         let domain = open_raw_domain();
@@ -804,7 +820,7 @@ impl PreparedTransfer {
             .header("x-amz-rdma-psn", &format!("{:06x}", local_address.psn))
             .header("x-amz-rdma-cookie", "0000c00c")
             .header("x-amz-rdma-op", "PUT")
-            .header("x-amz-rdma-target", target)
+            .header("x-amz-rdma-target", object_path)
             .header("x-amz-rdma-size", &size.to_string());
         let response = send_ok(request, model_server).await;
         let header_text = |name: &str| response.headers[name].to_str().unwrap().to_owned();
@@ -834,7 +850,7 @@ impl PreparedTransfer {
             domain,
             queue_pair,
             session: header_text("x-amz-rdma-session"),
-            remote: destination,
+            gateway_buffer: destination,
             bytes: size,
         }
     }
@@ -855,7 +871,7 @@ impl PreparedTransfer {
             )
     }
 
-    async fn write(
+    async fn rdma_write(
         &self,
         size: usize,
         destination: RemoteAddress,
@@ -872,7 +888,7 @@ impl PreparedTransfer {
 
     async fn assert_cannot_write(&self) {
         assert!(
-            self.write(self.bytes, self.remote, Some(0xc00c))
+            self.rdma_write(self.bytes, self.gateway_buffer, Some(0xc00c))
                 .await
                 .is_err()
         );
@@ -897,12 +913,12 @@ async fn write_grant_covers_only_its_own_transfer_and_range() {
             let ready_request = transfer.ready_request("0000c00c");
             let address = server.address;
             let request_task = tokio::spawn(async move { ready_request.send(address).await });
-            tokio::time::sleep(Duration::from_millis(100) * time_scale()).await;
-            let destination = transfer.remote;
+            tokio::time::sleep(Duration::from_millis(100) * init_time_scale()).await;
+            let destination = transfer.gateway_buffer;
             let write_result = match fault {
                 "beyond the end" => {
                     transfer
-                        .write(
+                        .rdma_write(
                             size,
                             RemoteAddress {
                                 address: destination.address + 1,
@@ -914,11 +930,15 @@ async fn write_grant_covers_only_its_own_transfer_and_range() {
                 }
                 "memory of another transfer" => {
                     transfer
-                        .write(size, other_transfer.remote, Some(0xc00c))
+                        .rdma_write(size, other_transfer.gateway_buffer, Some(0xc00c))
                         .await
                 }
-                "too short" => transfer.write(size - 1, destination, Some(0xc00c)).await,
-                "wrong cookie" => transfer.write(size, destination, Some(0xbad)).await,
+                "too short" => {
+                    transfer
+                        .rdma_write(size - 1, destination, Some(0xc00c))
+                        .await
+                }
+                "wrong cookie" => transfer.rdma_write(size, destination, Some(0xbad)).await,
                 _ => panic!("{fault}"),
             };
             let is_access_violation =
@@ -933,7 +953,7 @@ async fn write_grant_covers_only_its_own_transfer_and_range() {
             }
             let response = request_task.await.unwrap();
             assert_eq!(
-                outcome(&response),
+                status_code_and_rdma_reply(&response),
                 (500, "RDMATransferFailed".into(), None),
                 "{fault}"
             );
@@ -956,11 +976,11 @@ async fn write_grant_covers_only_its_own_transfer_and_range() {
             ..transfer.ready_request("0000c00c")
         };
         assert_eq!(
-            outcome(&other_user_request.send(server.address).await),
+            status_code_and_rdma_reply(&other_user_request.send(server.address).await),
             (404, "NoSuchRDMASession".into(), None)
         );
         assert_eq!(
-            outcome(
+            status_code_and_rdma_reply(
                 &transfer
                     .ready_request("deadbeef")
                     .send(server.address)
@@ -970,7 +990,7 @@ async fn write_grant_covers_only_its_own_transfer_and_range() {
             "AccessDenied"
         );
         assert_eq!(
-            outcome(&transfer.send_ready(&server).await),
+            status_code_and_rdma_reply(&transfer.send_ready(&server).await),
             (404, "NoSuchRDMASession".into(), None)
         );
         transfer.assert_cannot_write().await;
@@ -979,9 +999,9 @@ async fn write_grant_covers_only_its_own_transfer_and_range() {
         let transfer = PreparedTransfer::prepare(&server, &client, "/photos/k", size).await;
         let (ready_request, address) = (transfer.ready_request("0000c00c"), server.address);
         let request_task = tokio::spawn(async move { ready_request.send(address).await });
-        tokio::time::sleep(Duration::from_millis(100) * time_scale()).await;
+        tokio::time::sleep(Duration::from_millis(100) * init_time_scale()).await;
         transfer
-            .write(size, transfer.remote, Some(0xc00c))
+            .rdma_write(size, transfer.gateway_buffer, Some(0xc00c))
             .await
             .unwrap();
         let response = request_task.await.unwrap();
@@ -1015,14 +1035,14 @@ async fn prepared_transfer_uses_bucket_encryption() {
             rdma_tokens: token_config(),
             ..HttpConfig::default()
         };
-        let server = with_photos_bucket(ModelServer::with_model(model, config).await).await;
+        let server = create_photos_bucket(ModelServer::with_model(model, config).await).await;
         let client = open_client(server.address, ALICE, 4 << 20);
         let transfer = PreparedTransfer::prepare(&server, &client, "/photos/k", 8192).await;
         let (ready_request, address) = (transfer.ready_request("0000c00c"), server.address);
         let request_task = tokio::spawn(async move { ready_request.send(address).await });
-        tokio::time::sleep(Duration::from_millis(100) * time_scale()).await;
+        tokio::time::sleep(Duration::from_millis(100) * init_time_scale()).await;
         transfer
-            .write(8192, transfer.remote, Some(0xc00c))
+            .rdma_write(8192, transfer.gateway_buffer, Some(0xc00c))
             .await
             .unwrap();
         assert_eq!(request_task.await.unwrap().status, StatusCode::OK);
@@ -1055,10 +1075,10 @@ async fn sessions_are_private_to_their_user_and_limited_in_count_and_memory() {
         let token = connection.token(grant.remote_address(), 4096).to_string();
         let other_user_request = TestRequest {
             credentials: (BOB.0.into(), BOB.1.into()),
-            ..put_request("/bobs/k", &token)
+            ..rdma_put_request("/bobs/k", &token)
         };
         assert_eq!(
-            outcome(&other_user_request.send(server.address).await),
+            status_code_and_rdma_reply(&other_user_request.send(server.address).await),
             (400, "InvalidRDMAToken".into(), None)
         );
         drop(grant);

@@ -93,9 +93,9 @@ unsafe impl CudaMemory for BorrowedRange {
     }
 }
 
-fn random_bytes(bytes: usize) -> Vec<u8> {
-    let mut data = vec![0; bytes];
-    StdRng::seed_from_u64(bytes as u64).fill_bytes(&mut data);
+fn random_bytes(byte_count: usize) -> Vec<u8> {
+    let mut data = vec![0; byte_count];
+    StdRng::seed_from_u64(byte_count as u64).fill_bytes(&mut data);
     data
 }
 
@@ -274,7 +274,7 @@ fn missing_driver_is_reported() {
 
 #[test]
 fn runs_against_mock_driver() {
-    let Some(dir) = on_host::compile("tests/driver/cuda.cpp", "libcuda.so") else {
+    let Some(dir) = on_host::compile_shared_library("tests/driver/cuda.cpp", "libcuda.so") else {
         return;
     };
     for (test_name, (variable, value)) in [

@@ -9,7 +9,7 @@ use tenfour_types::{DiskId, MetaGroupId};
 
 /// Holder name of the backup lease. While that lease exists, object data that the newest metadata
 /// backup references is not deleted. Unlike other leases, it belongs to no gateway.
-pub const BACKUP_HOLDER: &str = "the newest metadata backup";
+pub const BACKUP_LEASE_HOLDER: &str = "the newest metadata backup";
 /// Number of complete backups that are retained while the cluster feature level is below 3. Older
 /// backups are deleted from the disks.
 pub const BACKUPS_RETAINED: usize = 3;

@@ -21,17 +21,19 @@ mod splitting;
 
 pub use crate::api::progress::{GcProgress, OfflineDisk, RepairProgress, ScrubProgress};
 pub use config::{Config, ConfigBatch, ConfigEntry, ConfigKey};
-pub use identities::{IDENTITY_BYTES_MAX, Identities, IdentityChange};
+pub use identities::{IAM_DOCUMENT_BYTES_MAX, Identities, IdentityChange};
 pub use locations::{GroupMove, Location, Locations};
 pub use quota::Quota;
 pub use rejection::ClusterRejection;
-pub use settings::{BucketChange, BucketSettings, DefaultRetention, ObjectLock, SETTING_BYTES_MAX};
+pub use settings::{
+    BucketChange, BucketSettings, DefaultRetention, LEGACY_BUCKET_SETTINGS_BYTES_MAX, ObjectLock,
+};
 pub use splitting::{
-    INDEX_GROUPS_MAX, SPLIT_THRESHOLD_OBJECTS_DEFAULT, Split, SplitHistory, SplitPhase, Splits,
+    METADATA_GROUPS_MAX, SPLIT_THRESHOLD_OBJECTS_DEFAULT, Split, SplitHistory, SplitPhase, Splits,
 };
 
 use super::handles::HandleUsage;
-use crate::api::backup::{BACKUP_HOLDER, BackupInfo, BackupSeries, Backups, FinishedBackup};
+use crate::api::backup::{BACKUP_LEASE_HOLDER, BackupInfo, BackupSeries, Backups, FinishedBackup};
 use crate::api::delta::Delta;
 use crate::api::index::{QuotaShare, SlotMove};
 use crate::api::level::LevelStatus;
@@ -187,7 +189,7 @@ pub enum ClusterCommand {
     /// stripe table after the reply therefore finds every shard that the node will ever hold.
     /// Rejected while any placement group slot is on the node or still moving off it. Undone by
     /// `AdmitNodes`.
-    CloseNode { node: NodeId },
+    CloseNodeToWrites { node: NodeId },
     /// Limits the rate of rebalancing, that is, of placement group slot moves that are not caused
     /// by data loss.
     SetRebalanceRate { rate: RebalanceRate },
@@ -231,7 +233,7 @@ pub enum ClusterCommand {
     SplitGroup { group: MetaGroupId },
     /// Reports that a replica has, or has lost, an up-to-date copy of the group being split
     /// (internal: sent by the replica).
-    GroupCopied {
+    ReportSplitCopy {
         /// The child group that the split creates.
         group: MetaGroupId,
         replica: u64,
@@ -282,13 +284,13 @@ pub enum ClusterCommand {
         membership_index: u64,
     },
     /// Cancels the current `MoveGroup`, unless the destination replica is already a voter.
-    CancelMove,
+    CancelGroupMove,
     /// Enables or disables automatic moves of metadata groups to replicas that host fewer groups.
     /// After this command, group 0 tracks which replicas host which group.
     SpreadGroups { is_enabled: bool },
     /// Sets the number of node losses that stripes must survive. Small clusters achieve this by
     /// using stripes with fewer data shards.
-    SetNodeLosses { node_losses: u8 },
+    SetToleratedNodeLosses { node_losses: u8 },
 }
 
 /// The reply to a [`ClusterCommand`].
@@ -442,7 +444,7 @@ pub enum ClusterQuery {
         known_version: ConfigVersion,
     },
     /// The config's version, and the assignment of key slots to metadata groups.
-    ConfigSlots,
+    ConfigKeySlots,
     /// Not a read: a gateway reports how many object handles its clients hold open. The leader
     /// keeps the report in memory and includes it in `Status`.
     ReportHandles {
@@ -490,7 +492,7 @@ pub enum ClusterResponse {
     Locations(Option<Locations>),
     /// For `RefreshTime`: the request was accepted, and the leader will commit the time shortly.
     TimeRequested,
-    /// For `ConfigPage`, `ConfigUpdates` and `ConfigSlots`. `None` if the caller's version is older
+    /// For `ConfigPage`, `ConfigUpdates` and `ConfigKeySlots`. `None` if the caller's version is older
     /// than the oldest entry in the config change log.
     ConfigBatch(Option<ConfigBatch>),
     /// For `Config`, `ConfigSince` and `ConfigChangesSince`, from feature level
@@ -565,14 +567,14 @@ impl ClusterStatus {
             .leases
             .iter()
             .map(|(lease, holder)| (*lease, holder.as_str()));
-        leases.filter(|(_, holder)| *holder != BACKUP_HOLDER)
+        leases.filter(|(_, holder)| *holder != BACKUP_LEASE_HOLDER)
     }
 
     /// Returns the lease that keeps the newest backup's data readable.
     pub fn backup_lease(&self) -> Option<LeaseId> {
         self.leases
             .iter()
-            .find(|(_, holder)| holder == BACKUP_HOLDER)
+            .find(|(_, holder)| holder == BACKUP_LEASE_HOLDER)
             .map(|(lease, _)| *lease)
     }
 }

@@ -102,7 +102,7 @@ mod tests {
     fn decode_body<T: serde::de::DeserializeOwned>(bytes: &'static [u8]) -> Option<T> {
         Frame {
             id: 1,
-            kind: Kind::Done,
+            kind: Kind::Success,
             group: 0,
             body: Bytes::from_static(bytes),
         }

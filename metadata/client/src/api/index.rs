@@ -34,8 +34,8 @@ pub use responses::{
 pub use restripe::{RestripedCopy, ShapeCounts};
 pub use usage::{BucketUsage, QuotaShare, USAGE_BUCKETS_MAX, Usage};
 pub use versions::{
-    AttributeChange, Backlog, DeleteConditions, Event, EventKind, EventNotification, EventPage,
-    NewVersion, VersionEntry, VersionListEntry, VersionPage, VersionsRequest,
+    AttributeChange, DeleteConditions, Event, EventBacklog, EventKind, EventNotification,
+    EventPage, NewVersion, VersionEntry, VersionListEntry, VersionPage, VersionsRequest,
 };
 
 use serde::{Deserialize, Serialize};
@@ -130,7 +130,7 @@ pub enum IndexCommand {
     },
     /// Adds the next batch of stripe rows to the secondary index for [`StripeSelector`] (internal:
     /// repeated by the group's leader until the index is complete).
-    IndexStripes { limit: u32 },
+    BuildStripeIndex { limit: u32 },
     /// Updates the overrides of shards that repair has moved to other nodes. Repair does this when
     /// one node holds too many shards of a stripe. A shard is skipped if its override has changed
     /// in the meantime.
@@ -151,7 +151,7 @@ pub enum IndexCommand {
         new_version: NewVersion,
     },
     /// Like `CompleteUpload`, for an object with attributes or in a versioned bucket.
-    CompleteVersion {
+    CompleteVersionedUpload {
         bucket: BucketId,
         key: ObjectKey,
         upload: UploadId,
@@ -171,7 +171,7 @@ pub enum IndexCommand {
         /// Conditions on the named version, or on the current object.
         conditions: DeleteConditions,
         /// Version parameters of the delete marker, if one is added.
-        marker: NewVersion,
+        marker_params: NewVersion,
         /// The marker's timestamp, in milliseconds since the Unix epoch.
         deleted_ms: u64,
         /// Whether to bypass governance-mode retention.
@@ -190,7 +190,7 @@ pub enum IndexCommand {
     /// Removes notification events that were delivered or dropped. A gateway sends this command
     /// without a lease. The command is idempotent, so its reply is not recorded.
     RemoveEvents {
-        target: String,
+        notification_target: String,
         /// Events below this number are removed.
         below: u64,
         /// The error from the last attempt to deliver the oldest remaining event; empty if there
@@ -223,7 +223,7 @@ pub enum IndexCommand {
     },
     /// Prepares a split by counting the usage of the keys that will move to the new group, one
     /// batch of rows per command (internal: sent by the group's leader).
-    CountLeavingUsage {
+    CountUsageMovingToChild {
         /// Approximate maximum number of rows.
         limit: u32,
     },
@@ -258,7 +258,7 @@ pub enum IndexCommand {
     ///
     /// Rejected with `PreconditionFailed` if the key already has this version, so repeating a copy
     /// changes nothing. A null version replaces only an older null version.
-    PlaceVersion {
+    InsertCopiedVersion {
         bucket: BucketId,
         key: ObjectKey,
         /// `manifest.version` must equal this command's id. If the manifest's body lists parts, the
@@ -283,7 +283,7 @@ pub enum IndexCommand {
         bucket: BucketId,
         change: replication::QueueChange,
     },
-    /// Gives a key a tombstone, after which `PlaceVersion` rejects imported versions of it.
+    /// Gives a key a tombstone, after which `InsertCopiedVersion` rejects imported versions of it.
     AddImportTombstone {
         bucket: BucketId,
         key: ObjectKey,
@@ -359,11 +359,11 @@ pub enum Fence {
     /// A batch of an epoch's slot moves. The epoch's `Epoch` fence follows the last batch.
     Moves {
         epoch: Epoch,
-        /// At most [`MOVES_MAX`] of the epoch's moves.
+        /// At most [`SLOT_MOVES_PER_FENCE_MAX`] of the epoch's moves.
         moves: Vec<SlotMove>,
     },
     /// The metadata group of each of the 1,024 key slots.
-    Slots(Vec<MetaGroupId>),
+    KeySlotOwners(Vec<MetaGroupId>),
     LeaseGranted(LeaseId),
     /// Commits under the lease are rejected from now on.
     LeaseEnded(LeaseId),
@@ -395,7 +395,7 @@ pub enum Fence {
         parent: MetaGroupId,
         child: MetaGroupId,
         /// The key slots that move to the child, in order.
-        slots: Vec<u16>,
+        moving_key_slots: Vec<u16>,
     },
     /// The split was cancelled, and the parent keeps all its keys.
     SplitCancelled {
@@ -406,7 +406,7 @@ pub enum Fence {
         parent: MetaGroupId,
         child: MetaGroupId,
         /// The metadata group of each of the 1,024 key slots, from now on.
-        slots: Vec<MetaGroupId>,
+        key_slot_owners: Vec<MetaGroupId>,
         /// The config version that announces the split.
         config_version: ConfigVersion,
     },
@@ -414,7 +414,7 @@ pub enum Fence {
 
 /// Maximum number of slot moves per fence. This keeps the fence's Raft entry far below the size
 /// limit.
-pub const MOVES_MAX: usize = 16 << 10;
+pub const SLOT_MOVES_PER_FENCE_MAX: usize = 16 << 10;
 
 /// The reassignment of a placement group's slot to another disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -455,11 +455,11 @@ pub enum Precondition {
 
 /// The reply to an [`IndexCommand`]. It is stored, so that a retransmitted command gets the same
 /// reply.
-pub type IndexReply = Result<IndexDone, IndexRejection>;
+pub type IndexReply = Result<IndexSuccess, IndexRejection>;
 
 /// The result of a successful command.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum IndexDone {
+pub enum IndexSuccess {
     Done,
     /// For `DeleteObject`.
     Deleted {
@@ -473,7 +473,7 @@ pub enum IndexDone {
     },
     /// For `PutVersion` and `ChangeAttributes`: the version id.
     Version(VersionId),
-    /// For `CompleteVersion`: like `Completed`, with the version id.
+    /// For `CompleteVersionedUpload`: like `Completed`, with the version id.
     CompletedVersion {
         version: CommandId,
         etag: ETag,
@@ -572,7 +572,7 @@ pub enum IndexQuery {
     PendingRelease,
     /// Like `Stripes`, but only rows that match a selector. A row that matches several selectors is
     /// returned once.
-    StripesAt {
+    StripesMatching {
         selectors: Vec<StripeSelector>,
         after: Option<StripeId>,
         /// Approximate maximum number of results.
@@ -674,7 +674,7 @@ pub enum StripeSelector {
     /// Rows of a placement group.
     Group(PlacementGroupId),
     /// Rows of this placement group that have an override for this shard index.
-    OverrideFrom(PlacementGroupId, ShardIndex),
+    OverridesOfSlot(PlacementGroupId, ShardIndex),
     /// Rows with an override that points to this disk.
-    OverrideOn(DiskId),
+    OverridesToDisk(DiskId),
 }

@@ -47,12 +47,12 @@ impl Chain {
     }
 }
 
-/// The total size in bytes of a chain, and the position in `Chains::backups` of its second-to-last
+/// The total size in bytes of a chain, and the position in `SmallestChains::backups` of its second-to-last
 /// backup (`None` if the chain is a single full backup).
 type ChainLink = (u64, Option<usize>);
 
 /// For each complete backup, the chain with the fewest bytes that ends at that backup.
-pub struct Chains<'a> {
+pub struct SmallestChains<'a> {
     /// Sorted so that every backup comes after its possible bases.
     backups: Vec<&'a Backup>,
     /// For each entry of `backups`, the last link of its smallest chain; `None` if the backup
@@ -60,7 +60,7 @@ pub struct Chains<'a> {
     links: Vec<Option<ChainLink>>,
 }
 
-impl<'a> Chains<'a> {
+impl<'a> SmallestChains<'a> {
     /// `complete_backups` must contain only backups that have all their chunks.
     pub fn new(complete_backups: impl IntoIterator<Item = &'a Backup>) -> Self {
         let mut backups: Vec<&Backup> = complete_backups.into_iter().collect();
@@ -110,18 +110,24 @@ impl<'a> Chains<'a> {
     /// Returns the chain with the fewest bytes that ends at a backup. If there is none, returns the
     /// number of a required backup that is missing or incomplete.
     pub fn chain_to(&self, backup_number: u64) -> Result<Chain, u64> {
-        let mut index = self.position(backup_number).ok_or(backup_number)?;
-        let newest_backup = self.backups.get(index).copied().ok_or(backup_number)?;
+        let mut position_in_backups = self.position(backup_number).ok_or(backup_number)?;
+        let newest_backup = self
+            .backups
+            .get(position_in_backups)
+            .copied()
+            .ok_or(backup_number)?;
         let mut earlier_backups = Vec::new();
         loop {
-            let Some((_, previous_index)) = self.links.get(index).copied().flatten() else {
+            let Some((_, previous_position)) =
+                self.links.get(position_in_backups).copied().flatten()
+            else {
                 return Err(self.missing_ancestor(newest_backup));
             };
-            let Some(previous_index) = previous_index else {
+            let Some(previous_position) = previous_position else {
                 break;
             };
-            index = previous_index;
-            earlier_backups.extend(self.backups.get(index).copied().cloned());
+            position_in_backups = previous_position;
+            earlier_backups.extend(self.backups.get(position_in_backups).copied().cloned());
         }
         earlier_backups.reverse();
         Ok(Chain {
@@ -217,7 +223,7 @@ mod tests {
     }
 
     fn chain_numbers(backups: &[Backup], number: u64) -> Result<Vec<u64>, u64> {
-        let chain = Chains::new(backups).chain_to(number)?;
+        let chain = SmallestChains::new(backups).chain_to(number)?;
         Ok(chain
             .backups()
             .map(|backup| backup.catalogue.number)
@@ -279,16 +285,16 @@ mod tests {
     }
 
     #[test]
-    fn incremental_applies_on_full_backup_regardless_of_group_0_index() {
+    fn incremental_applies_on_full_backup_regardless_of_group_0_log_index() {
         let incremental = backup(2, [20, 15], Some((1, [10, 10])));
-        for group_0_index in [6, 7, 8] {
+        for group_0_log_index in [6, 7, 8] {
             let mut full_backup = backup(3, [20, 15], None);
-            full_backup.catalogue.snapshots[0].applied = group_0_index;
+            full_backup.catalogue.snapshots[0].applied = group_0_log_index;
             // Backup 1, the incremental backup's parent, is missing.
             assert_eq!(
                 chain_numbers(&[incremental.clone(), full_backup], 2),
                 Ok(vec![3, 2]),
-                "group 0 was at {group_0_index}"
+                "group 0 was at {group_0_log_index}"
             );
         }
     }

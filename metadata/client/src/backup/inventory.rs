@@ -19,7 +19,7 @@ pub struct UsedIds {
     /// The highest lease id in any stripe id on the disks.
     pub lease: LeaseId,
     /// The highest backup number, including incomplete backups.
-    pub backup: u64,
+    pub highest_backup_number: u64,
     /// The disks that were found, and their nodes.
     pub disks: Vec<(NodeId, DiskId)>,
 }

@@ -7,7 +7,7 @@
 //! field, and the chunk number in the `counter` field.
 //!
 //! Chunk 0 is the catalogue. It is written last, so a backup without a catalogue is incomplete. A
-//! [`Backup`] is either full, or incremental and restored on top of others ([`Chains`]). See
+//! [`Backup`] is either full, or incremental and restored on top of others ([`SmallestChains`]). See
 //! `docs/adr/0009-metadata-backup.md` for the reasons.
 //!
 //! This module does no I/O: gateways write the stripes, and the restore reads them from the disks.
@@ -16,7 +16,7 @@ mod chain;
 mod inventory;
 mod seal;
 
-pub use chain::{Chain, Chains};
+pub use chain::{Chain, SmallestChains};
 pub use inventory::{StoredShard, UsedIds};
 pub use seal::{SealError, Sealer, chunk_bytes_max, open};
 
@@ -30,7 +30,7 @@ use tenfour_types::{ClusterId, LeaseId, MetaGroupId, Shape, StripeId, Wire};
 const OMITTED_SHARDS_SHIFT: u32 = 56;
 
 /// Returns the stripe id that a backup's chunk has if it is stored as a full 10+4 stripe. Any other
-/// shape gives the chunk a higher id (see [`with_shape`]). Chunk 0 is the catalogue.
+/// shape gives the chunk a higher id (see [`stripe_id_with_shape`]). Chunk 0 is the catalogue.
 pub fn chunk_stripe_id(backup_number: u64, chunk_number: u64) -> StripeId {
     StripeId {
         meta_group: MetaGroupId::BACKUPS,
@@ -40,11 +40,11 @@ pub fn chunk_stripe_id(backup_number: u64, chunk_number: u64) -> StripeId {
 }
 
 /// Encodes `shape` in a chunk's stripe id. The chunk is encrypted and stored under the returned id.
-pub fn with_shape(chunk: StripeId, shape: Shape) -> StripeId {
+pub fn stripe_id_with_shape(chunk_id: StripeId, shape: Shape) -> StripeId {
     let omitted_shards = (DATA_SHARDS - shape.data_shards()) as u64;
     StripeId {
-        counter: chunk.counter | omitted_shards << OMITTED_SHARDS_SHIFT,
-        ..chunk
+        counter: chunk_id.counter | omitted_shards << OMITTED_SHARDS_SHIFT,
+        ..chunk_id
     }
 }
 

@@ -105,11 +105,12 @@ pub fn open(
         .and_then(|bytes| bytes.try_into().ok())
         .map(u32::from_le_bytes);
     let salt: Option<[u8; SALT_BYTES]> = header.get(16..).and_then(|salt| salt.try_into().ok());
-    let (Some(ciphertext_len), Some(salt), true) = (sealed_len, salt, is_known_format) else {
+    let (Some(ciphertext_and_tag_len), Some(salt), true) = (sealed_len, salt, is_known_format)
+    else {
         return Err(SealError::UnknownFormat);
     };
     let ciphertext_and_tag = after_header
-        .get(..ciphertext_len as usize)
+        .get(..ciphertext_and_tag_len as usize)
         .ok_or(SealError::AuthenticationFailed)?;
     let (content, tag) = ciphertext_and_tag
         .split_last_chunk::<TAG_BYTES>()

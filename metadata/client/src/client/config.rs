@@ -27,9 +27,9 @@ impl Metadata {
         if self.level() < CONFIG_ENTRIES_LEVEL {
             match self.fetch_unpaged_config(&cached_config).await? {
                 ClusterResponse::Config(config) => {
-                    let lineage = Arc::clone(&cached_config.lineage);
+                    let lineage = Arc::clone(&cached_config.latest_derived_cache);
                     return Ok(self.cache_config(Config {
-                        lineage,
+                        latest_derived_cache: lineage,
                         ..Arc::unwrap_or_clone(config)
                     }));
                 }
@@ -38,9 +38,9 @@ impl Metadata {
                 _ => return Err(invalid_response()),
             }
         }
-        if self.shared.scope == ConfigScope::RoutingOnly {
+        if self.shared.config_scope == ConfigScope::RoutingOnly {
             let batch = self
-                .fetch_config_batch(ClusterQuery::ConfigSlots)
+                .fetch_config_batch(ClusterQuery::ConfigKeySlots)
                 .await?
                 .ok_or_else(invalid_response)?;
             return Ok(self.cache_config(Config::default().apply_batch(batch)));
@@ -61,7 +61,7 @@ impl Metadata {
         {
             Some(config) => config,
             None => Config {
-                lineage: Arc::clone(&cached_config.lineage),
+                latest_derived_cache: Arc::clone(&cached_config.latest_derived_cache),
                 ..self.load_config_pages().await?
             },
         };

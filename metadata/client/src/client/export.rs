@@ -37,9 +37,9 @@ const SNAPSHOT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 pub struct Export {
     pub group: MetaGroupId,
     /// Log index of the snapshot.
-    pub applied: u64,
+    pub applied_index: u64,
     /// If set, the export holds only the changes after this log index.
-    pub since: Option<u64>,
+    pub base_log_index: Option<u64>,
     last_fence_number: u64,
     export_id: u64,
     connection: Arc<Connection>,
@@ -47,7 +47,7 @@ pub struct Export {
 
 type ConnectionResults = [Result<Arc<Connection>, LinkError>];
 /// A log index for each of metadata groups 1..n.
-pub type LogPositions = BTreeMap<MetaGroupId, u64>;
+pub type GroupLogIndexes = BTreeMap<MetaGroupId, u64>;
 
 impl Metadata {
     /// Freezes a consistent snapshot of all groups, and returns group 0 followed by groups 1..n.
@@ -63,7 +63,7 @@ impl Metadata {
     /// `None` if no replica has those changes. Requires [`INCREMENTAL_BACKUPS_LEVEL`].
     pub async fn export_since(
         &self,
-        base_positions: &LogPositions,
+        base_positions: &GroupLogIndexes,
     ) -> Result<Option<Vec<Export>>, MetadataError> {
         self.export_with_retry(Some(base_positions)).await
     }
@@ -71,7 +71,7 @@ impl Metadata {
     /// Lets the replicas discard the row changes that they keep for incremental backups, up to
     /// these log indexes. Best effort: a replica that misses the request just keeps them for
     /// longer.
-    pub async fn trim_change_logs(&self, positions: &LogPositions) {
+    pub async fn trim_change_logs(&self, positions: &GroupLogIndexes) {
         for connection in self
             .open_dedicated_connections()
             .await
@@ -91,7 +91,7 @@ impl Metadata {
 
     async fn export_with_retry(
         &self,
-        base_positions: Option<&LogPositions>,
+        base_positions: Option<&GroupLogIndexes>,
     ) -> Result<Option<Vec<Export>>, MetadataError> {
         let deadline = Instant::now() + SNAPSHOT_TIMEOUT.scaled();
         self.refresh_config().await?;
@@ -129,7 +129,7 @@ impl Metadata {
     }
 
     /// Freezes one group on its leader, which must be a replica known to this client.
-    pub async fn export(&self, group: MetaGroupId) -> Result<Export, MetadataError> {
+    pub async fn export_group(&self, group: MetaGroupId) -> Result<Export, MetadataError> {
         freeze_on_leader(&self.open_dedicated_connections().await, group).await
     }
 
@@ -148,7 +148,7 @@ impl Metadata {
 
     async fn try_freeze_all_groups(
         &self,
-        base_positions: Option<&LogPositions>,
+        base_positions: Option<&GroupLogIndexes>,
     ) -> Result<Option<Vec<Export>>, MetadataError> {
         let connections = self.open_dedicated_connections().await;
         let mut freeze_futures = Vec::new();
@@ -201,12 +201,12 @@ impl Metadata {
             .applied;
         // Start at a random replica, so that one damaged replica does not affect every backup.
         let first_replica = rand::random_range(0..connections.len().max(1));
-        let (mut failure_reason, mut may_have_changes) =
+        let (mut failure_reason, mut is_worth_retrying) =
             ("no metadata replica responded".to_owned(), true);
         for allow_leader in [false, true] {
             let request = ExportRequest::BeginWithOptions(ExportOptions {
                 min_applied_index,
-                since: base_log_index,
+                since_log_index: base_log_index,
                 allow_leader,
             });
             for connection in connections
@@ -216,7 +216,7 @@ impl Metadata {
                 .take(connections.len())
             {
                 match start_export(connection, group, request).await {
-                    Ok((_, ExportStarted::CHANGES_UNKNOWN)) => may_have_changes = false,
+                    Ok((_, ExportStarted::CHANGE_LOG_INCOMPLETE)) => is_worth_retrying = false,
                     Ok((
                         connection,
                         ExportStarted {
@@ -227,8 +227,8 @@ impl Metadata {
                     )) => {
                         return Ok(Some(Export {
                             group,
-                            applied,
-                            since: base_log_index,
+                            applied_index: applied,
+                            base_log_index,
                             last_fence_number: last_fence,
                             export_id,
                             connection,
@@ -238,7 +238,7 @@ impl Metadata {
                 }
             }
         }
-        if may_have_changes {
+        if is_worth_retrying {
             Err(MetadataError::Unavailable(failure_reason))
         } else {
             Ok(None)
@@ -264,8 +264,8 @@ async fn freeze_on_leader(
             )) => {
                 return Ok(Export {
                     group,
-                    applied,
-                    since: None,
+                    applied_index: applied,
+                    base_log_index: None,
                     last_fence_number: last_fence,
                     export_id,
                     connection,
@@ -285,7 +285,7 @@ enum FreezeError {
     #[error(transparent)]
     Metadata(#[from] MetadataError),
     #[error("the replica is not the leader of metadata group {0}, which may have no leader")]
-    NoLeader(MetaGroupId),
+    NotLeader(MetaGroupId),
     #[error("{0}")]
     Rejected(String),
     #[error("the metadata replica is too busy to take a snapshot for the backup")]
@@ -301,11 +301,11 @@ async fn start_export(
     let connection = connection.clone()?;
     let response = send_request(&connection, group, request).await?;
     match response.kind {
-        Kind::Done => {
+        Kind::Success => {
             let export_started = response.decode().ok_or_else(invalid_response)?;
             Ok((connection, export_started))
         }
-        Kind::NotLeader => Err(FreezeError::NoLeader(group)),
+        Kind::NotLeader => Err(FreezeError::NotLeader(group)),
         _ => Err(response
             .decode()
             .map_or(FreezeError::Busy, FreezeError::Rejected)),
@@ -327,7 +327,7 @@ impl Export {
         )
         .await
         .map_err(interrupted_error)?;
-        if response.kind != Kind::Done {
+        if response.kind != Kind::Success {
             let failure_reason = response.decode().unwrap_or_else(|| {
                 "the metadata replica is too busy to send the snapshot".to_owned()
             });
@@ -344,7 +344,7 @@ impl Drop for Export {
         let _ = self.connection.request(
             Kind::Export,
             self.group.0,
-            encode_request(ExportRequest::End(self.export_id)),
+            encode_request(ExportRequest::Cancel(self.export_id)),
         );
     }
 }

@@ -10,7 +10,7 @@
 //! change at once.
 
 use crate::api::{ClusterQuery, ClusterResponse};
-use crate::client::{Metadata, MetadataError, Shared, invalid_response};
+use crate::client::{ClientInner, Metadata, MetadataError, invalid_response};
 use crate::net::Kind;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -35,7 +35,7 @@ const JITTER_MAX: Duration = Duration::from_millis(500);
 const MAP_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Polls for changes until the last `Metadata` handle is dropped.
-pub(super) async fn run(shared: Weak<Shared>) {
+pub(super) async fn run(shared: Weak<ClientInner>) {
     // Start at a random replica, to spread the load.
     let mut next_replica: usize = rand::random_range(0..1024);
     let mut backoff = Backoff::new(POLL_BACKOFF_RANGE.0, POLL_BACKOFF_RANGE.1);
@@ -55,18 +55,18 @@ pub(super) async fn run(shared: Weak<Shared>) {
         let metadata = Metadata {
             shared: strong_shared,
         };
-        let cached_versions = (
+        let cached_epoch_and_config_version = (
             metadata.shared.map.load().epoch,
             metadata.shared.config.load().version,
         );
         let links = metadata.shared.router.links();
-        let link = links.get(next_replica % links.len().max(1)).cloned();
+        let replica_link = links.get(next_replica % links.len().max(1)).cloned();
         next_replica = next_replica.wrapping_add(1);
         // Hold no strong reference while the poll waits, so that this task does not keep the client
         // alive.
         drop((metadata, links));
-        let poll_result = match &link {
-            Some(link) => long_poll(link, cached_versions).await,
+        let poll_result = match &replica_link {
+            Some(replica_link) => long_poll(replica_link, cached_epoch_and_config_version).await,
             None => None,
         };
         let Some(strong_shared) = shared.upgrade() else {
@@ -77,12 +77,18 @@ pub(super) async fn run(shared: Weak<Shared>) {
         };
         // Refresh the replica addresses before reading the new state, so that the addresses are at
         // least as recent as that state.
-        if let Some(link) = link.as_ref().filter(|_| poll_result.is_some()) {
-            metadata.discover_replicas_from(link).await;
+        if let Some(replica_link) = replica_link.as_ref().filter(|_| poll_result.is_some()) {
+            metadata.discover_replicas_from(replica_link).await;
         }
         let are_caches_current = match poll_result {
             Some((epoch, config_version)) => {
-                refresh_stale_caches(&metadata, cached_versions, epoch, config_version).await
+                refresh_stale_caches(
+                    &metadata,
+                    cached_epoch_and_config_version,
+                    epoch,
+                    config_version,
+                )
+                .await
             }
             None => false,
         };
@@ -155,38 +161,40 @@ impl Metadata {
 
 async fn long_poll(
     link: &crate::net::Link,
-    cached_versions: (Epoch, ConfigVersion),
+    cached_epoch_and_config_version: (Epoch, ConfigVersion),
 ) -> Option<(Epoch, ConfigVersion)> {
     let encode_request = |out: &mut Vec<u8>| {
-        postcard::to_io(&cached_versions, out)
+        postcard::to_io(&cached_epoch_and_config_version, out)
             .map(drop)
             .map_err(|_| std::io::ErrorKind::InvalidInput.into())
     };
     let response = link
-        .connection()
+        .get_or_connect()
         .await
         .ok()?
         .request_with_timeout(POLL_TIMEOUT.scaled(), Kind::Watch, 0, encode_request)
         .await
         .ok()?;
-    (response.kind == Kind::Done)
+    (response.kind == Kind::Success)
         .then(|| response.decode())
         .flatten()
 }
 
 async fn refresh_stale_caches(
     metadata: &Metadata,
-    cached_versions: (Epoch, ConfigVersion),
-    epoch: Epoch,
-    config_version: ConfigVersion,
+    cached_epoch_and_config_version: (Epoch, ConfigVersion),
+    reported_epoch: Epoch,
+    reported_config_version: ConfigVersion,
 ) -> bool {
-    if epoch > cached_versions.0 && metadata.refresh_map().await.is_err() {
+    if reported_epoch > cached_epoch_and_config_version.0 && metadata.refresh_map().await.is_err() {
         return false;
     }
-    if config_version > cached_versions.1 && is_planted(Bug::StalePermissions) {
+    if reported_config_version > cached_epoch_and_config_version.1
+        && is_planted(Bug::StalePermissions)
+    {
         return false;
     }
-    if config_version > cached_versions.1 {
+    if reported_config_version > cached_epoch_and_config_version.1 {
         // Raising the feature level also changes the config version, so refresh the level too.
         return metadata.refresh_config().await.is_ok() && metadata.refresh_level().await.is_ok();
     }

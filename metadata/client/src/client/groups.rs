@@ -55,7 +55,7 @@ fn depends_on_key_ownership(query: &IndexQuery) -> bool {
         | IndexQuery::StripeStates { .. }
         | IndexQuery::Stripes { .. }
         | IndexQuery::StripesWithOverrides { .. }
-        | IndexQuery::StripesAt { .. }
+        | IndexQuery::StripesMatching { .. }
         | IndexQuery::StripeIds { .. } => true,
         // Bucket 0 holds no client objects; querying it only checks that the group responds.
         IndexQuery::IsEmpty { bucket } => bucket.0 > 0,
@@ -73,7 +73,7 @@ fn command_key(command: &IndexCommand) -> Option<(BucketId, &ObjectKey)> {
         | IndexCommand::CompleteUpload { bucket, key, .. }
         | IndexCommand::AbortUpload { bucket, key, .. }
         | IndexCommand::PutVersion { bucket, key, .. }
-        | IndexCommand::CompleteVersion { bucket, key, .. }
+        | IndexCommand::CompleteVersionedUpload { bucket, key, .. }
         | IndexCommand::DeleteVersion { bucket, key, .. }
         | IndexCommand::ChangeAttributes { bucket, key, .. }
         | IndexCommand::AddReplicatedMarker { bucket, key, .. }
@@ -83,7 +83,7 @@ fn command_key(command: &IndexCommand) -> Option<(BucketId, &ObjectKey)> {
         }
         | IndexCommand::Encrypt { bucket, key, .. }
         | IndexCommand::Restripe { bucket, key, .. }
-        | IndexCommand::PlaceVersion { bucket, key, .. }
+        | IndexCommand::InsertCopiedVersion { bucket, key, .. }
         | IndexCommand::AddImportTombstone { bucket, key, .. }
         | IndexCommand::PinVersion { bucket, key, .. }
         | IndexCommand::UnpinVersion { bucket, key, .. }
@@ -95,7 +95,7 @@ fn command_key(command: &IndexCommand) -> Option<(BucketId, &ObjectKey)> {
 /// Returns the cluster feature level that a command needs. A command that names a version id from
 /// another store needs a higher level than its variant does, and an S3 client can send such an id
 /// at any level.
-fn command_level(command: &IndexCommand) -> Level {
+fn required_level_for_command(command: &IndexCommand) -> Level {
     match command {
         IndexCommand::DeleteVersion {
             version: Some(version),
@@ -109,8 +109,8 @@ fn command_level(command: &IndexCommand) -> Level {
     }
 }
 
-/// Like `command_level`, for a query.
-fn query_level(query: &IndexQuery) -> Level {
+/// Like `required_level_for_command`, for a query.
+fn required_level_for_query(query: &IndexQuery) -> Level {
     match query {
         IndexQuery::Version {
             version: Some(version),
@@ -126,7 +126,7 @@ fn query_level(query: &IndexQuery) -> Level {
 
 fn group_for_key(config: &Config, (bucket, key): (BucketId, &ObjectKey)) -> Option<MetaGroupId> {
     config
-        .slots
+        .key_slot_owners
         .get(usize::from(key_slot(bucket, key.as_str())))
         .copied()
 }
@@ -139,7 +139,7 @@ impl Metadata {
 
     /// Returns the metadata groups that hold objects, which are all except group 0.
     pub fn index_groups(&self) -> Vec<MetaGroupId> {
-        let mut groups = self.config().slots.clone();
+        let mut groups = self.config().key_slot_owners.clone();
         groups.sort_unstable();
         groups.dedup();
         groups
@@ -148,7 +148,7 @@ impl Metadata {
     /// Returns `group`, followed by the groups split from it. A stripe table row first committed to
     /// `group` may now be in any of them.
     pub fn group_with_descendants(&self, group: MetaGroupId) -> Vec<MetaGroupId> {
-        self.config().grouping.with_descendants(group)
+        self.config().split_history.with_descendants(group)
     }
 
     /// Commits a command to one of groups 1..n. The command is resent to the current leader, under
@@ -159,7 +159,8 @@ impl Metadata {
         group: MetaGroupId,
         envelope: Envelope<IndexCommand>,
     ) -> Result<IndexReply, MetadataError> {
-        self.require_level(command_level(&envelope.command)).await?;
+        self.require_level(required_level_for_command(&envelope.command))
+            .await?;
         let router = &self.shared.router;
         if matches!(
             envelope.command,
@@ -216,7 +217,7 @@ impl Metadata {
         group: MetaGroupId,
         query: IndexQuery,
     ) -> Result<(MetaGroupId, VersionedIndexResponse), MetadataError> {
-        self.require_level(query_level(&query)).await?;
+        self.require_level(required_level_for_query(&query)).await?;
         match &query {
             IndexQuery::StripeStates { stripes } if !stripes.is_empty() => {
                 Ok((group, self.query_stripe_states(group, stripes).await?))
@@ -244,7 +245,7 @@ impl Metadata {
                 .router
                 .read(Kind::Query, current_group, query)
                 .await?;
-            let cached_split_version = config.grouping.last_split_version;
+            let cached_split_version = config.split_history.last_split_version;
             if response.grouping_version == cached_split_version
                 || !(key.is_some() || depends_on_key_ownership(query))
             {

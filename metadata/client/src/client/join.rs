@@ -99,7 +99,7 @@ async fn send_join_request(
     let response =
         response.ok_or_else(|| unreachable_error("connection closed by the replica".to_owned()))?;
     match response.kind {
-        Kind::Done => {
+        Kind::Success => {
             let payload = response
                 .decode()
                 .ok_or_else(|| unreachable_error("failed to decode the response".to_owned()))?;

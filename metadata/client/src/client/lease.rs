@@ -34,7 +34,7 @@ const PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of publish intervals between two checks of whether an idle lease should publish its read
 /// floor. The read floor is the lowest Raft log index whose data one of the lease's reads may still
 /// use.
-const IDLE_PUBLISH_INTERVAL_COUNT: u64 = 10;
+const INTERVALS_PER_IDLE_CHECK: u64 = 10;
 /// An idle lease publishes only if its read floor has advanced by this many log entries, or if the
 /// published floor prevents a group from freeing overwritten or deleted data.
 const IDLE_FLOOR_ADVANCE_MIN: u64 = 64;
@@ -49,17 +49,17 @@ const RELEASE_BUSY_THRESHOLD: Duration = Duration::from_millis(20);
 /// A handle to a lease, shared between clones.
 #[derive(Clone)]
 pub struct Lease {
-    shared: Arc<Shared>,
+    shared: Arc<LeaseInner>,
 }
 
-struct Shared {
+struct LeaseInner {
     id: LeaseId,
     metadata: Metadata,
-    state: Mutex<State>,
+    state: Mutex<LeaseState>,
 }
 
 #[derive(Default)]
-struct State {
+struct LeaseState {
     commands: SequenceTracker,
     /// Stripe numbers. All groups share one sequence, because after a split a stripe may be
     /// committed in a group other than the one named in its id.
@@ -129,7 +129,7 @@ impl GroupState {
     }
 }
 
-impl State {
+impl LeaseState {
     fn group(&mut self, group: MetaGroupId) -> &mut GroupState {
         let first_read_number = self.reads.peek_next();
         self.groups.entry(group).or_insert_with(|| GroupState {
@@ -146,14 +146,14 @@ impl Lease {
         };
         match metadata.cluster_command(command).await? {
             Ok(ClusterSuccess::Lease(id)) => {
-                let mut state = State::default();
+                let mut state = LeaseState::default();
                 // Register the existing groups now. A group that is registered later is assumed to
                 // come from a split, so any read that is in progress at that time may depend on its
                 // data.
                 for group in metadata.index_groups() {
                     state.group(group);
                 }
-                let shared = Shared {
+                let shared = LeaseInner {
                     id,
                     metadata: metadata.clone(),
                     state: Mutex::new(state),
@@ -215,7 +215,7 @@ impl Lease {
         ReadTicket {
             number,
             group,
-            applied: log_index,
+            pinned_log_index: log_index,
             lease: self.clone(),
         }
     }
@@ -237,7 +237,7 @@ impl Lease {
             .metadata
             .query_returning_group(group, query)
             .await?;
-        ticket.move_to(group, response.applied);
+        ticket.repin(group, response.applied);
         Ok((response, ticket))
     }
 
@@ -262,7 +262,7 @@ impl Lease {
     }
 }
 
-async fn publish_periodically(shared: Weak<Shared>) {
+async fn publish_periodically(shared: Weak<LeaseInner>) {
     let mut interval_count = 0;
     loop {
         tokio::time::sleep(PUBLISH_INTERVAL.scaled()).await;
@@ -271,7 +271,7 @@ async fn publish_periodically(shared: Weak<Shared>) {
         };
         interval_count += 1;
         if let Err(error) = shared
-            .publish(interval_count % IDLE_PUBLISH_INTERVAL_COUNT == 0)
+            .publish(interval_count % INTERVALS_PER_IDLE_CHECK == 0)
             .await
         {
             tracing::debug!(%error, "failed to publish the lease's watermark; will retry");
@@ -282,7 +282,7 @@ async fn publish_periodically(shared: Weak<Shared>) {
     }
 }
 
-impl Shared {
+impl LeaseInner {
     /// Sends the lease's heartbeat, and checks that the lease still exists. A gateway that only
     /// reads would not otherwise notice that its lease has ended.
     async fn keep_alive(&self) {
@@ -411,21 +411,21 @@ impl Shared {
     fn next_watermark(
         &self,
         group: MetaGroupId,
-        log_index: u64,
+        applied_index: u64,
         reason: PublishReason,
     ) -> Option<Watermark> {
         let mut state = self.state.lock();
         let (commands_below, stripes_below) =
             (state.commands.watermark(), state.stripes.watermark());
-        let oldest_active_read = state.reads.watermark();
+        let oldest_active_read_number = state.reads.watermark();
         let group_state = state.group(group);
-        let has_pre_split_reads = oldest_active_read < group_state.first_read_number;
+        let has_pre_split_reads = oldest_active_read_number < group_state.first_read_number;
         let read_floor = if has_pre_split_reads {
             0
         } else {
             group_state.read_floor()
         };
-        group_state.highest_applied_index = group_state.highest_applied_index.max(log_index);
+        group_state.highest_applied_index = group_state.highest_applied_index.max(applied_index);
         let watermark = Watermark {
             commands_below,
             stripes_below,

@@ -23,7 +23,10 @@ impl Metadata {
     /// Fetches the cluster's feature level and the processes that prevent raising it, and updates
     /// the cached level. Replicas that predate feature levels count as level 1.
     pub async fn refresh_level(&self) -> Result<LevelStatus, MetadataError> {
-        match self.cluster_query_unchecked(ClusterQuery::Level).await {
+        match self
+            .cluster_query_without_level_check(ClusterQuery::Level)
+            .await
+        {
             Ok(ClusterResponse::Level(mut status)) => {
                 self.shared
                     .level

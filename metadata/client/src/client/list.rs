@@ -19,7 +19,7 @@ impl Metadata {
             _ => None,
         };
         let (config_version, pages) = self
-            .query_pages(&IndexQuery::List(request.clone()), extract_page)
+            .query_page_from_each_group(&IndexQuery::List(request.clone()), extract_page)
             .await?;
         let (entries, has_more) = merge_pages(pages, request.limit as usize);
         Ok((config_version, ListPage { entries, has_more }))
@@ -35,7 +35,7 @@ impl Metadata {
             _ => None,
         };
         let (config_version, pages) = self
-            .query_pages(&IndexQuery::Versions(request.clone()), extract_page)
+            .query_page_from_each_group(&IndexQuery::Versions(request.clone()), extract_page)
             .await?;
         let (entries, has_more) = merge_pages(pages, request.limit as usize);
         Ok((
@@ -47,7 +47,7 @@ impl Metadata {
         ))
     }
 
-    async fn query_pages<P>(
+    async fn query_page_from_each_group<P>(
         &self,
         query: &IndexQuery,
         extract_page: impl Fn(IndexResponse) -> Option<P>,

@@ -67,7 +67,7 @@ impl Metadata {
                 self.change_group_voters(group, added_voter, Some(old_id))
                     .await?;
             }
-            next_group = self.group_after(group).await?;
+            next_group = self.next_group_after(group).await?;
         }
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! Operator functions: replica status and membership changes.
 
 use crate::client::{GroupStatus, Metadata, MetadataError, MetadataStatus, ReplicaStatus};
-use crate::net::{Frame, Kind, Link, LinkError, METRICS_REQUEST, MembersRequest};
+use crate::net::{Frame, Kind, Link, LinkError, METRICS_REQUEST_BODY, MembersRequest};
 use futures::future::join_all;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -78,7 +78,7 @@ impl Metadata {
                 "no metadata replica responded".to_owned(),
             ));
         }
-        let leader_progress = status.leader_progress();
+        let leader_progress = status.applied_index_and_voters_by_group();
         let catch_up_futures = status.replicas.iter_mut().filter_map(|(address, replica)| {
             let link = links.iter().find(|link| *link.address() == *address)?;
             Some(wait_for_catch_up(link, replica, &leader_progress, deadline))
@@ -121,11 +121,11 @@ impl Metadata {
     pub async fn metrics(&self) -> BTreeMap<u64, ReplicaMetrics> {
         let links = self.shared.router.links();
         let requests = links.iter().map(|link| async move {
-            let response = call_replica(
+            let response = query_replica_raw(
                 link,
                 Kind::Status,
                 0,
-                &METRICS_REQUEST,
+                &METRICS_REQUEST_BODY,
                 STATUS_TIMEOUT.scaled(),
             )
             .await?;
@@ -153,10 +153,10 @@ impl Metadata {
     /// Returns the id of the replica at an address, whether or not it is a member.
     pub async fn replica_id_at(&self, address: impl Into<HostPort>) -> Result<u64, MetadataError> {
         let address = address.into();
-        let link = self.shared.router.link_to(&address);
+        let link = self.shared.router.new_link_to(&address);
         let unavailable_error = |reason: String| MetadataError::Unavailable(reason);
-        match tokio::time::timeout(HELLO_TIMEOUT.scaled(), link.connection()).await {
-            Ok(Ok(connection)) => Ok(connection.replica),
+        match tokio::time::timeout(HELLO_TIMEOUT.scaled(), link.get_or_connect()).await {
+            Ok(Ok(connection)) => Ok(connection.replica_id),
             Ok(Err(LinkError::WrongPeer(_, reason))) => Err(MetadataError::ClusterMismatch(reason)),
             Ok(Err(error)) => Err(unavailable_error(error.to_string())),
             Err(_) => Err(unavailable_error(format!(
@@ -176,7 +176,7 @@ impl Metadata {
         while let Some(group) = next_group {
             self.add_learner(replica_id, address.clone(), &[group])
                 .await?;
-            next_group = self.group_after(group).await?;
+            next_group = self.next_group_after(group).await?;
         }
         Ok(())
     }
@@ -241,7 +241,7 @@ impl Metadata {
                 },
             };
             self.change_members(group, &request).await?;
-            next_group = self.group_after(group).await?;
+            next_group = self.next_group_after(group).await?;
         }
         Ok(())
     }
@@ -282,7 +282,7 @@ impl Metadata {
     /// in turn. If `group` is the last known group, this function refreshes the config first,
     /// because a concurrent split may have created another group with the old members. Groups
     /// created after that refresh inherit the new members.
-    pub(super) async fn group_after(
+    pub(super) async fn next_group_after(
         &self,
         group: MetaGroupId,
     ) -> Result<Option<MetaGroupId>, MetadataError> {
@@ -380,12 +380,12 @@ pub(super) async fn query_replica<T: DeserializeOwned>(
     request: &impl Serialize,
     timeout: Duration,
 ) -> Option<T> {
-    call_replica(link, kind, group, request, timeout)
+    query_replica_raw(link, kind, group, request, timeout)
         .await?
         .decode()
 }
 
-async fn call_replica(
+async fn query_replica_raw(
     link: &Link,
     kind: Kind,
     group: u16,
@@ -398,7 +398,7 @@ async fn call_replica(
             .map_err(|_| std::io::ErrorKind::InvalidInput.into())
     };
     let response_future = async {
-        link.connection()
+        link.get_or_connect()
             .await
             .ok()?
             .request_with_timeout(timeout, kind, group, encode_request)
@@ -408,5 +408,5 @@ async fn call_replica(
     let response = tokio::time::timeout(timeout, response_future)
         .await
         .ok()??;
-    (response.kind == Kind::Done).then_some(response)
+    (response.kind == Kind::Success).then_some(response)
 }

@@ -24,7 +24,7 @@ pub mod status;
 mod time;
 
 pub use config::ConfigScope;
-pub use export::{Export, LogPositions};
+pub use export::{Export, GroupLogIndexes};
 pub use join::{JoinError, JoinResponse, request_join};
 pub use lease::{CommandTicket, Lease, ReadTicket, StripeTicket};
 pub use members::FlushWait;
@@ -134,10 +134,10 @@ impl MetadataError {
 /// A handle to the metadata service. Clones share their connections and caches.
 #[derive(Clone)]
 pub struct Metadata {
-    shared: Arc<Shared>,
+    shared: Arc<ClientInner>,
 }
 
-struct Shared {
+struct ClientInner {
     router: Router,
     map: ArcSwap<ClusterMap>,
     /// Publishes the map's epoch to waiters.
@@ -145,7 +145,7 @@ struct Shared {
     config: ArcSwap<Config>,
     /// Notified after `config` has been updated.
     config_changes: watch::Sender<()>,
-    scope: ConfigScope,
+    config_scope: ConfigScope,
     /// Held during a full, page-by-page load of the config.
     config_load_lock: Mutex<()>,
     replicas: watch::Sender<Replicas>,
@@ -184,13 +184,13 @@ impl Metadata {
 
     /// Like [`Self::unconnected`], but loads the part of the config that `scope` selects.
     pub fn unconnected_with_scope(config: &MetadataConfig, scope: ConfigScope) -> Self {
-        let shared = Shared {
+        let shared = ClientInner {
             router: Router::new(config),
             map: ArcSwap::from_pointee(ClusterMap::default()),
             epoch: watch::Sender::default(),
             config: ArcSwap::from_pointee(Config::default()),
             config_changes: watch::Sender::default(),
-            scope,
+            config_scope: scope,
             config_load_lock: Mutex::default(),
             replicas: watch::Sender::default(),
             level: AtomicU16::new(Level::FIRST.0),
@@ -296,10 +296,10 @@ impl Metadata {
     ) -> Result<ClusterResponse, MetadataError> {
         self.require_level(CLUSTER_QUERY_COUNTS.level_of(&query))
             .await?;
-        self.cluster_query_unchecked(query).await
+        self.cluster_query_without_level_check(query).await
     }
 
-    async fn cluster_query_unchecked(
+    async fn cluster_query_without_level_check(
         &self,
         query: ClusterQuery,
     ) -> Result<ClusterResponse, MetadataError> {

@@ -44,7 +44,7 @@ impl Metadata {
     /// Learns all member addresses from a replica, so that the service can be found even if all
     /// configured replicas have moved.
     pub(super) async fn discover_replicas_from(&self, link: &Link) {
-        let Ok(connection) = link.connection().await else {
+        let Ok(connection) = link.get_or_connect().await else {
             return;
         };
         let timeout = STATUS_TIMEOUT.scaled();
@@ -82,7 +82,7 @@ impl Metadata {
         };
         self.shared
             .router
-            .reserve_addresses(reported_replicas.addresses.len());
+            .raise_learned_address_limit(reported_replicas.addresses.len());
         for address in reported_replicas.addresses.values() {
             self.shared.router.add_address(address);
         }

@@ -58,7 +58,7 @@ enum AttemptOutcome {
     Response(Frame),
     /// The request had no effect (the replica is unreachable, overloaded or not the leader). Holds
     /// the likely leader's position in `links`, if known, and the reason for the failure.
-    Redirect(Option<usize>, String),
+    TryAnotherReplica(Option<usize>, String),
     /// The request may have been applied.
     OutcomeUnknown,
     /// The peer has a different cluster id or cluster key.
@@ -161,7 +161,13 @@ impl Router {
                 });
             }
             match self
-                .attempt(&self.link(position), kind, group, request, remaining_time)
+                .send_to_replica(
+                    &self.link_at(position),
+                    kind,
+                    group,
+                    request,
+                    remaining_time,
+                )
                 .await
             {
                 Ok(AttemptOutcome::Response(frame)) => {
@@ -183,7 +189,7 @@ impl Router {
                         error
                     });
                 }
-                Ok(AttemptOutcome::Redirect(leader_hint, message)) => {
+                Ok(AttemptOutcome::TryAnotherReplica(leader_hint, message)) => {
                     failed_positions.push(position);
                     failure_reason = message;
                     if let Some(leader_position) =
@@ -218,7 +224,7 @@ impl Router {
     }
 
     /// Sends the request to one replica. `Err` means that the request must not be retried.
-    async fn attempt(
+    async fn send_to_replica(
         &self,
         link: &Link,
         kind: Kind,
@@ -232,14 +238,16 @@ impl Router {
             Kind::Heartbeat => HEARTBEAT_ATTEMPT_TIMEOUT.scaled(),
             _ => ATTEMPT_TIMEOUT.scaled(),
         });
-        let connection = match tokio::time::timeout(attempt_timeout, link.connection()).await {
+        let connection = match tokio::time::timeout(attempt_timeout, link.get_or_connect()).await {
             Ok(Ok(connection)) => connection,
             Ok(Err(error @ LinkError::WrongPeer(..))) => {
                 return Ok(AttemptOutcome::WrongPeer(error.to_string()));
             }
-            Ok(Err(error)) => return Ok(AttemptOutcome::Redirect(None, error.to_string())),
+            Ok(Err(error)) => {
+                return Ok(AttemptOutcome::TryAnotherReplica(None, error.to_string()));
+            }
             Err(_) => {
-                return Ok(AttemptOutcome::Redirect(
+                return Ok(AttemptOutcome::TryAnotherReplica(
                     None,
                     "timed out connecting to a metadata replica".to_owned(),
                 ));
@@ -255,21 +263,27 @@ impl Router {
             .await
         {
             Ok(frame) => frame,
-            Err(LinkError::NotSent) => {
-                return Err(MetadataError::Rejected(LinkError::NotSent.to_string()));
+            Err(LinkError::TooLargeOrTooManyInFlight) => {
+                return Err(MetadataError::Rejected(
+                    LinkError::TooLargeOrTooManyInFlight.to_string(),
+                ));
             }
             Err(LinkError::ConnectionLost) => return Ok(AttemptOutcome::OutcomeUnknown),
-            Err(error) => return Ok(AttemptOutcome::Redirect(None, error.to_string())),
+            Err(error) => return Ok(AttemptOutcome::TryAnotherReplica(None, error.to_string())),
         };
         Ok(match frame.kind {
-            Kind::Done => AttemptOutcome::Response(frame),
+            Kind::Success => AttemptOutcome::Response(frame),
             Kind::NotLeader => {
                 let leader: Option<(u64, String)> = frame.decode().flatten();
-                let position = leader.and_then(|(id, address)| self.replica_position(id, &address));
-                AttemptOutcome::Redirect(position, "the metadata group has no leader".to_owned())
+                let position =
+                    leader.and_then(|(id, address)| self.find_or_add_replica(id, &address));
+                AttemptOutcome::TryAnotherReplica(
+                    position,
+                    "the metadata group has no leader".to_owned(),
+                )
             }
             Kind::OutcomeUnknown => AttemptOutcome::OutcomeUnknown,
-            Kind::Busy => AttemptOutcome::Redirect(
+            Kind::Busy => AttemptOutcome::TryAnotherReplica(
                 None,
                 "too many requests are queued on the metadata replica".to_owned(),
             ),
@@ -279,11 +293,11 @@ impl Router {
 
     /// Returns the position in `links` of the connected replica with this id. If there is none,
     /// adds `address` and returns its position.
-    fn replica_position(&self, id: u64, address: &str) -> Option<usize> {
+    fn find_or_add_replica(&self, id: u64, address: &str) -> Option<usize> {
         let links = self.links.read();
         let position_by_id = links.iter().position(|link| {
             link.current_connection()
-                .is_some_and(|connection| connection.replica == id)
+                .is_some_and(|connection| connection.replica_id == id)
         });
         if position_by_id.is_some() {
             return position_by_id;
@@ -293,7 +307,7 @@ impl Router {
     }
 
     /// Raises the limit on learned addresses to at least twice `replica_count`.
-    pub(super) fn reserve_addresses(&self, replica_count: usize) {
+    pub(super) fn raise_learned_address_limit(&self, replica_count: usize) {
         self.learned_addresses_max
             .fetch_max(2 * replica_count, Ordering::Relaxed);
     }
@@ -311,7 +325,7 @@ impl Router {
         if let Some(position) = find_position(&links) {
             return position;
         }
-        let new_link = Arc::new(self.link_to(address));
+        let new_link = Arc::new(self.new_link_to(address));
         let learned_links = links
             .get_mut(self.configured_address_count..)
             .unwrap_or_default();
@@ -342,7 +356,7 @@ impl Router {
 
     /// Creates a separate link (a reconnecting connection) to the replica at `address`, without
     /// adding it to `links`.
-    pub(super) fn link_to(&self, address: &HostPort) -> Link {
+    pub(super) fn new_link_to(&self, address: &HostPort) -> Link {
         Link::new(
             address.clone(),
             self.identity.clone(),
@@ -362,7 +376,7 @@ impl Router {
         self.links.read().len().max(1)
     }
 
-    fn link(&self, position: usize) -> Arc<Link> {
+    fn link_at(&self, position: usize) -> Arc<Link> {
         let links = self.links.read();
         match links.get(position % links.len().max(1)) {
             Some(link) => Arc::clone(link),
@@ -457,7 +471,7 @@ mod tests {
     async fn heartbeat_fails_over_from_unresponsive_leader() {
         let peers = vec![
             spawn_silent_replica().await,
-            spawn_mock_replica(2, Some(Kind::Done)).await,
+            spawn_mock_replica(2, Some(Kind::Success)).await,
         ];
         let router = Router::new(&MetadataConfig::new(
             CLUSTER,
@@ -477,7 +491,7 @@ mod tests {
         );
     }
 
-    async fn error_for_responses(
+    async fn request_error_with_mock_replicas(
         responses: [Option<Kind>; 2],
         timeout_error: MetadataError,
     ) -> MetadataError {
@@ -502,55 +516,59 @@ mod tests {
         let outcome_unknown = || MetadataError::OutcomeUnknown;
         let rejected_error = MetadataError::Rejected("no".to_owned());
         assert_eq!(
-            error_for_responses([None, Some(Kind::Rejected)], outcome_unknown()).await,
+            request_error_with_mock_replicas([None, Some(Kind::Rejected)], outcome_unknown()).await,
             outcome_unknown()
         );
         assert_eq!(
-            error_for_responses([Some(Kind::Rejected), None], outcome_unknown()).await,
+            request_error_with_mock_replicas([Some(Kind::Rejected), None], outcome_unknown()).await,
             rejected_error
         );
         // The reply cannot be decoded as a `bool`, but it shows that the command was applied. The
         // outcome is therefore unknown, not a failure.
         assert_eq!(
-            error_for_responses([Some(Kind::NotLeader), Some(Kind::Done)], outcome_unknown()).await,
+            request_error_with_mock_replicas(
+                [Some(Kind::NotLeader), Some(Kind::Success)],
+                outcome_unknown()
+            )
+            .await,
             outcome_unknown()
         );
         // A read never has an unknown outcome.
         let timeout_error = MetadataError::Unavailable("late".to_owned());
         assert_eq!(
-            error_for_responses([None, Some(Kind::Rejected)], timeout_error).await,
+            request_error_with_mock_replicas([None, Some(Kind::Rejected)], timeout_error).await,
             rejected_error
         );
     }
 
     #[tokio::test]
     async fn address_eviction_keeps_newest_and_connected_replicas() {
-        let connected_address = spawn_mock_replica(1, Some(Kind::Done)).await;
+        let connected_address = spawn_mock_replica(1, Some(Kind::Success)).await;
         let config = MetadataConfig::new(
             CLUSTER,
             ClusterKey::from_bytes([7; 32]),
             vec![connected_address],
         );
         let router = Router::new(&config);
-        let retained_address = HostPort::from(spawn_mock_replica(2, Some(Kind::Done)).await);
+        let retained_address = HostPort::from(spawn_mock_replica(2, Some(Kind::Success)).await);
         let connection = router
-            .link(router.add_address(&retained_address))
-            .connection()
+            .link_at(router.add_address(&retained_address))
+            .get_or_connect()
             .await
             .unwrap();
         for port in 1..=3 * LEARNED_ADDRESSES_MAX as u16 {
             let address = HostPort::from(([127, 0, 0, 1], port));
             assert_eq!(
-                *router.link(router.add_address(&address)).address(),
+                *router.link_at(router.add_address(&address)).address(),
                 address
             );
             assert_eq!(
                 router
-                    .link(router.add_address(&retained_address))
+                    .link_at(router.add_address(&retained_address))
                     .current_connection()
                     .unwrap()
-                    .replica,
-                connection.replica
+                    .replica_id,
+                connection.replica_id
             );
         }
         let links = router.links();

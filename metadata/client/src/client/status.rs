@@ -71,7 +71,9 @@ impl MetadataStatus {
     }
 
     /// Returns the leader's applied index and the voters of each group that has a leader.
-    pub(super) fn leader_progress(&self) -> BTreeMap<MetaGroupId, (u64, Vec<u64>)> {
+    pub(super) fn applied_index_and_voters_by_group(
+        &self,
+    ) -> BTreeMap<MetaGroupId, (u64, Vec<u64>)> {
         let groups_with_leader = self
             .groups()
             .filter(|group_status| self.leader(group_status.group).is_some());
@@ -113,7 +115,7 @@ impl MetadataStatus {
     pub fn tolerated_failures(&self) -> Option<usize> {
         self.groups()
             .map(|group_status| {
-                self.count_voters(group_status)
+                self.count_current_and_lagging_voters(group_status)
                     .0
                     .checked_sub(group_status.voters.len() / 2 + 1)
             })
@@ -126,7 +128,7 @@ impl MetadataStatus {
     /// `LAG_ENTRIES_MAX` entries behind the leader's log, or needs a snapshot.
     /// [`Metadata::status`](crate::Metadata::status) has already given each voter a second to catch
     /// up.
-    pub fn count_voters(&self, leader_status: &GroupStatus) -> (usize, usize) {
+    pub fn count_current_and_lagging_voters(&self, leader_status: &GroupStatus) -> (usize, usize) {
         // Without a leader, replicas do not learn the commit index, so small differences between
         // their applied indexes do not indicate lag.
         let required_index = if self.leader(leader_status.group).is_some() {
@@ -229,7 +231,7 @@ mod tests {
         let caught_up_status = status_with_indexes([90_000, 90_002, 90_000]);
         assert_eq!(
             (
-                caught_up_status.count_voters(&group_status(90_000)),
+                caught_up_status.count_current_and_lagging_voters(&group_status(90_000)),
                 caught_up_status.tolerated_failures()
             ),
             ((3, 0), Some(1))
@@ -237,12 +239,12 @@ mod tests {
         let lagging_status = status_with_indexes([90_000, 90_000, 89_999]);
         assert_eq!(
             (
-                lagging_status.count_voters(&group_status(90_000)),
+                lagging_status.count_current_and_lagging_voters(&group_status(90_000)),
                 lagging_status.tolerated_failures()
             ),
             ((2, 1), Some(0))
         );
-        let purged_status = GroupStatus {
+        let leader_status_after_purge = GroupStatus {
             purged_index: 89_500,
             ..group_status(90_000)
         };
@@ -252,11 +254,11 @@ mod tests {
             .iter_mut()
             .for_each(|(_, replica)| replica.groups[0].leader = None);
         assert_eq!(
-            leaderless_status.count_voters(&group_status(90_000)),
+            leaderless_status.count_current_and_lagging_voters(&group_status(90_000)),
             (3, 0)
         );
         assert_eq!(
-            leaderless_status.count_voters(&purged_status),
+            leaderless_status.count_current_and_lagging_voters(&leader_status_after_purge),
             (2, 1),
             "a replica that needs a snapshot should count as lagging"
         );
@@ -269,7 +271,7 @@ mod tests {
         }];
         assert_eq!(
             (
-                lost_store_status.count_voters(&group_status(9)),
+                lost_store_status.count_current_and_lagging_voters(&group_status(9)),
                 lost_store_status.tolerated_failures()
             ),
             ((2, 0), Some(0)),

@@ -14,7 +14,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 impl Metadata {
     /// Asks the metadata service to commit the current time soon. Returns false if the request
     /// failed or the cluster feature level does not support it.
-    pub async fn refresh_time(&self) -> bool {
+    pub async fn request_time_update(&self) -> bool {
         let query = ClusterQuery::RefreshTime;
         CLUSTER_QUERY_COUNTS.level_of(&query) <= self.level()
             && self.cluster_query(query).await.is_ok()
@@ -31,7 +31,7 @@ impl Metadata {
                     .map(|reply| reply.response)
                 {
                     Ok(IndexResponse::Time(now_ms)) if now_ms >= time_ms => return true,
-                    Ok(_) if self.refresh_time().await => sleep(POLL_INTERVAL).await,
+                    Ok(_) if self.request_time_update().await => sleep(POLL_INTERVAL).await,
                     _ => return false,
                 }
             }

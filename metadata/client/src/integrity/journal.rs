@@ -155,12 +155,16 @@ fn read_item(reader: &mut CountingReader<impl Read>, hasher: &mut Xxh3) -> io::R
         stored_len_2,
         stored_len_3,
     ] = header;
-    let stored_bytes = u32::from_le_bytes([stored_len_0, stored_len_1, stored_len_2, stored_len_3]);
-    if stored_bytes > VALUE_BYTES_MAX {
+    let stored_value_len =
+        u32::from_le_bytes([stored_len_0, stored_len_1, stored_len_2, stored_len_3]);
+    if stored_value_len > VALUE_BYTES_MAX {
         return Ok(None);
     }
-    let mut key_and_value =
-        vec![0; usize::from(u16::from_le_bytes([key_len_0, key_len_1])) + stored_bytes as usize];
+    let mut key_and_value = vec![
+        0;
+        usize::from(u16::from_le_bytes([key_len_0, key_len_1]))
+            + stored_value_len as usize
+    ];
     if !reader.try_read_exact(&mut key_and_value)? {
         return Ok(None);
     }

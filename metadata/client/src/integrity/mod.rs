@@ -64,13 +64,13 @@ fn check_table_list(keyspace_dir: &Path) -> io::Result<BTreeSet<u64>> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(BTreeSet::new()),
         read_result => read_result?,
     };
-    let Some((list_number, rest)) = current_file_bytes.split_first_chunk() else {
+    let Some((table_list_number, rest)) = current_file_bytes.split_first_chunk() else {
         return Err(corruption_error(keyspace_dir));
     };
     let Some((checksum, [0])) = rest.split_first_chunk() else {
         return Err(corruption_error(keyspace_dir));
     };
-    let list_path = keyspace_dir.join(format!("v{}", u64::from_le_bytes(*list_number)));
+    let list_path = keyspace_dir.join(format!("v{}", u64::from_le_bytes(*table_list_number)));
     let list_bytes = fs::read(&list_path)?;
     let is_intact = xxh3_128(&list_bytes) == u128::from_le_bytes(*checksum);
     is_intact
@@ -82,12 +82,12 @@ fn check_table_list(keyspace_dir: &Path) -> io::Result<BTreeSet<u64>> {
 /// Returns the table ids in a list.
 fn parse_table_ids(list_bytes: &[u8]) -> Option<BTreeSet<u64>> {
     let trailer = list_bytes.get(list_bytes.len().checked_sub(TRAILER_BYTES as usize)?..)?;
-    let contents_offset = trailer
+    let toc_offset = trailer
         .strip_prefix(TRAILER_MAGIC)?
         .get(16..)?
         .first_chunk()?;
     let mut sections = list_bytes
-        .get(u64::from_le_bytes(*contents_offset) as usize..)?
+        .get(u64::from_le_bytes(*toc_offset) as usize..)?
         .strip_prefix(b"TOC!")?;
     let mut tables_section: &[u8] = &[];
     for _ in 0..u32::from_le_bytes(take_array(&mut sections)?) {
@@ -141,13 +141,13 @@ fn check_table_of_contents(table_path: &Path) -> io::Result<()> {
     let Some((offset_bytes, _)) = fields.split_first_chunk() else {
         return Ok(());
     };
-    let contents_offset = u64::from_le_bytes(*offset_bytes);
-    let contents_len = trailer_offset
-        .checked_sub(contents_offset)
+    let table_of_contents_offset = u64::from_le_bytes(*offset_bytes);
+    let toc_len = trailer_offset
+        .checked_sub(table_of_contents_offset)
         .filter(|contents_len| *contents_len <= TABLE_OF_CONTENTS_BYTES_MAX);
-    let mut contents = vec![0; contents_len.ok_or_else(|| corruption_error(table_path))? as usize];
-    file.read_exact_at(&mut contents, contents_offset)?;
-    match xxh3_128(&contents) == u128::from_le_bytes(*checksum) {
+    let mut toc_bytes = vec![0; toc_len.ok_or_else(|| corruption_error(table_path))? as usize];
+    file.read_exact_at(&mut toc_bytes, table_of_contents_offset)?;
+    match xxh3_128(&toc_bytes) == u128::from_le_bytes(*checksum) {
         true => Ok(()),
         false => Err(corruption_error(table_path)),
     }

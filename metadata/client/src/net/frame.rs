@@ -72,7 +72,7 @@ pub enum Kind {
     /// Requests a group's members, as confirmed by a majority. Requires feature level 3.
     ConfirmMembers = 28,
     /// A successful response, whose body depends on the request.
-    Done = 64,
+    Success = 64,
     /// This replica does not lead the group; the request had no effect.
     NotLeader = 65,
     /// The request may have been applied already, or may be applied later.
@@ -108,7 +108,7 @@ impl Kind {
             Kind::Export,
             Kind::Join,
             Kind::ConfirmMembers,
-            Kind::Done,
+            Kind::Success,
             Kind::NotLeader,
             Kind::OutcomeUnknown,
             Kind::Rejected,
@@ -138,9 +138,9 @@ impl Frame {
         Self::write_with(out, id, kind, group, postcard_encoder(value))
     }
 
-    /// Like `write`, but writes a `Done` response, with the higher size limit for responses whose
+    /// Like `write`, but writes a `Success` response, with the higher size limit for responses whose
     /// size grows with the cluster. The receiver must use [`FrameReader::for_responses`].
-    pub fn write_large<T: Serialize>(
+    pub fn write_large_response<T: Serialize>(
         out: &mut Vec<u8>,
         id: u64,
         group: u16,
@@ -149,7 +149,7 @@ impl Frame {
         Self::write_with_limit(
             RESPONSE_BYTES_MAX,
             out,
-            (id, Kind::Done, group),
+            (id, Kind::Success, group),
             postcard_encoder(value),
         )
     }
@@ -240,7 +240,7 @@ fn frame_too_large_error() -> io::Error {
 pub struct FrameReader {
     read_half: OwnedReadHalf,
     /// Decrypts the received data; `None` if the connection is not encrypted.
-    opener: Option<Opener>,
+    decryptor: Option<Opener>,
     buffer: BytesMut,
     /// Maximum accepted frame size.
     max_bytes: usize,
@@ -250,7 +250,7 @@ impl FrameReader {
     pub fn new(read_half: OwnedReadHalf, opener: Option<Opener>) -> Self {
         Self {
             read_half,
-            opener,
+            decryptor: opener,
             buffer: BytesMut::with_capacity(READ_BUFFER_BYTES),
             max_bytes: MESSAGE_BYTES_MAX,
         }
@@ -286,7 +286,7 @@ impl FrameReader {
     async fn receive(&mut self) -> io::Result<usize> {
         let Self {
             read_half,
-            opener,
+            decryptor: opener,
             buffer,
             ..
         } = self;
@@ -355,7 +355,7 @@ mod tests {
     #[test]
     fn missing_fields_default_and_unknown_fields_are_ignored() {
         let mut out = Vec::new();
-        Frame::write(&mut out, 1, Kind::Done, 0, &(7u8, "name", vec![3u64])).unwrap();
+        Frame::write(&mut out, 1, Kind::Success, 0, &(7u8, "name", vec![3u64])).unwrap();
         let frame = take_frame(&mut BytesMut::from(&out[..]), MESSAGE_BYTES_MAX)
             .unwrap()
             .unwrap();

@@ -137,7 +137,7 @@ mod tests {
                 // Fill the socket buffer, so that encrypted records are split across writes.
                 for id in 0..20u64 {
                     let body = vec![id as u8; 1 + id as usize * 50_000];
-                    assert!(outbox.enqueue(|out| Frame::write(out, id, Kind::Done, 3, &body)));
+                    assert!(outbox.enqueue(|out| Frame::write(out, id, Kind::Success, 3, &body)));
                     if id % 3 == 0 {
                         outbox.try_flush();
                     } else {

@@ -33,7 +33,7 @@ const ABANDONED_REQUESTS_MAX: u64 = 4;
 /// Minimum time without any received frame before a connection with abandoned requests is closed.
 /// See [`ABANDONED_REQUESTS_MAX`].
 const SILENCE_TIMEOUT: Duration = Duration::from_millis(800);
-/// Maximum number of requests in flight per connection. Further requests fail with `NotSent`.
+/// Maximum number of requests in flight per connection. Further requests fail with `TooLargeOrTooManyInFlight`.
 const PENDING_REQUESTS_MAX: usize = 16 << 10;
 
 /// Why a request got no response.
@@ -49,7 +49,7 @@ pub enum LinkError {
     #[error(
         "the metadata request was not sent: it is too large, or too many requests are in flight"
     )]
-    NotSent,
+    TooLargeOrTooManyInFlight,
     /// Possibly sent: the connection broke, or the request timed out, before the response arrived.
     #[error("connection lost before the metadata replica responded")]
     ConnectionLost,
@@ -62,7 +62,7 @@ static LOG_LIMITER: LazyLock<Mutex<LogLimiter>> = LazyLock::new(Mutex::default);
 impl LinkError {
     /// Logs the error. Identical errors are logged at most once a minute.
     pub fn log(&self, now: Instant) {
-        if let Some(suppressed_count) = LOG_LIMITER.lock().admit(&self.to_string(), now) {
+        if let Some(suppressed_count) = LOG_LIMITER.lock().should_log(&self.to_string(), now) {
             tracing::warn!(
                 error = %self,
                 suppressed = suppressed_count,
@@ -105,7 +105,7 @@ pub struct Link {
     address: HostPort,
     identity: Identity,
     expected_peer: ExpectedPeer,
-    current: Mutex<Option<Arc<Connection>>>,
+    cached_connection: Mutex<Option<Arc<Connection>>>,
     /// Held while connecting, so that only one caller connects at a time. Also guards the record of
     /// failed attempts.
     connect_lock: tokio::sync::Mutex<ConnectFailures>,
@@ -121,7 +121,7 @@ struct ConnectFailures {
 
 impl ConnectFailures {
     /// Returns the last error if the backoff period after it has not ended yet.
-    fn error_in_backoff(&self, now: Instant) -> Option<LinkError> {
+    fn cached_error_during_backoff(&self, now: Instant) -> Option<LinkError> {
         let (failed_at, error) = self.last_failure.as_ref()?;
         (now.saturating_duration_since(*failed_at) < self.backoff()).then(|| error.clone())
     }
@@ -157,7 +157,7 @@ impl Link {
             address: address.into(),
             identity,
             expected_peer,
-            current: Mutex::new(None),
+            cached_connection: Mutex::new(None),
             connect_lock: tokio::sync::Mutex::default(),
         }
     }
@@ -168,7 +168,7 @@ impl Link {
 
     /// Returns the open connection, if there is one.
     pub fn current_connection(&self) -> Option<Arc<Connection>> {
-        self.current
+        self.cached_connection
             .lock()
             .as_ref()
             .filter(|connection| connection.is_open())
@@ -177,7 +177,7 @@ impl Link {
 
     /// Returns the open connection, connecting first if needed. One caller connects while the
     /// others wait. After a failure, calls return the same error until the backoff period ends.
-    pub async fn connection(&self) -> Result<Arc<Connection>, LinkError> {
+    pub async fn get_or_connect(&self) -> Result<Arc<Connection>, LinkError> {
         if let Some(connection) = self.current_connection() {
             return Ok(connection);
         }
@@ -185,13 +185,13 @@ impl Link {
         if let Some(connection) = self.current_connection() {
             return Ok(connection);
         }
-        if let Some(error) = failures.error_in_backoff(Instant::now()) {
+        if let Some(error) = failures.cached_error_during_backoff(Instant::now()) {
             return Err(error);
         }
         match self.open_dedicated_connection().await {
             Ok(connection) => {
                 *failures = ConnectFailures::default();
-                *self.current.lock() = Some(Arc::clone(&connection));
+                *self.cached_connection.lock() = Some(Arc::clone(&connection));
                 Ok(connection)
             }
             Err(error) => {
@@ -274,7 +274,7 @@ impl Link {
 
 impl Drop for Link {
     fn drop(&mut self) {
-        if let Some(connection) = self.current.get_mut().take() {
+        if let Some(connection) = self.cached_connection.get_mut().take() {
             connection.close();
         }
     }
@@ -283,16 +283,16 @@ impl Drop for Link {
 type ResponseSender = oneshot::Sender<Frame>;
 
 pub struct Connection {
-    pub replica: u64,
+    pub replica_id: u64,
     pub incarnation: u128,
     /// The highest cluster feature level that the replica supports.
     pub max_feature_level: Level,
     outbox: Arc<Outbox>,
-    shared: Arc<Shared>,
+    shared: Arc<RequestTracker>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
 
-struct Shared {
+struct RequestTracker {
     /// Requests that await a response, by id. `None` once the connection is closed.
     pending: Mutex<Option<HashMap<u64, ResponseSender>>>,
     next_id: AtomicU64,
@@ -313,7 +313,7 @@ impl Connection {
         let (outbox, frame_reader) = keys.split(stream);
         let frame_reader = frame_reader.for_responses();
         let outbox = Arc::new(outbox);
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(RequestTracker {
             pending: Mutex::new(Some(HashMap::new())),
             next_id: AtomicU64::new(1),
             opened_at: Instant::now(),
@@ -324,19 +324,19 @@ impl Connection {
             let (outbox, shared) = (Arc::clone(&outbox), Arc::clone(&shared));
             async move {
                 outbox.run().await;
-                shared.shut_down();
+                shared.fail_pending_requests();
             }
         });
         let reader_task = tokio::spawn({
             let (outbox, shared) = (Arc::clone(&outbox), Arc::clone(&shared));
             async move {
                 shared.read_responses(frame_reader).await;
-                shared.shut_down();
+                shared.fail_pending_requests();
                 outbox.close();
             }
         });
         Arc::new(Self {
-            replica,
+            replica_id: replica,
             incarnation,
             max_feature_level,
             outbox,
@@ -351,7 +351,7 @@ impl Connection {
 
     /// Closes the connection and fails all pending requests.
     pub fn close(&self) {
-        self.shared.shut_down();
+        self.shared.fail_pending_requests();
         self.outbox.close();
         for task in self.tasks.lock().drain(..) {
             task.abort();
@@ -365,7 +365,7 @@ impl Connection {
         group: u16,
         encode: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
     ) -> Result<PendingRequest, LinkError> {
-        if self.shared.is_silent() {
+        if self.shared.is_peer_unresponsive() {
             self.close();
             return Err(LinkError::ConnectionLost);
         }
@@ -373,7 +373,7 @@ impl Connection {
         let (sender, receiver) = oneshot::channel();
         match self.shared.pending.lock().as_mut() {
             Some(pending) if pending.len() < PENDING_REQUESTS_MAX => pending.insert(id, sender),
-            Some(_) => return Err(LinkError::NotSent),
+            Some(_) => return Err(LinkError::TooLargeOrTooManyInFlight),
             None => return Err(LinkError::ConnectionLost),
         };
         let request = PendingRequest {
@@ -390,7 +390,7 @@ impl Connection {
             return Err(if self.outbox.is_closed() {
                 LinkError::ConnectionLost
             } else {
-                LinkError::NotSent
+                LinkError::TooLargeOrTooManyInFlight
             });
         }
         self.outbox.schedule_flush();
@@ -422,7 +422,7 @@ impl Drop for Connection {
 pub struct PendingRequest {
     id: u64,
     receiver: oneshot::Receiver<Frame>,
-    shared: Arc<Shared>,
+    shared: Arc<RequestTracker>,
 }
 
 impl PendingRequest {
@@ -445,7 +445,7 @@ impl Drop for PendingRequest {
     }
 }
 
-impl Shared {
+impl RequestTracker {
     async fn read_responses(&self, mut frame_reader: FrameReader) {
         while let Ok(Some(frame)) = frame_reader.next().await {
             self.last_received_ms.store(
@@ -463,13 +463,13 @@ impl Shared {
         }
     }
 
-    fn is_silent(&self) -> bool {
+    fn is_peer_unresponsive(&self) -> bool {
         let last_received = Duration::from_millis(self.last_received_ms.load(Ordering::Relaxed));
         self.abandoned_requests.load(Ordering::Relaxed) >= ABANDONED_REQUESTS_MAX
             && self.opened_at.elapsed() > last_received + SILENCE_TIMEOUT.scaled()
     }
 
-    fn shut_down(&self) {
+    fn fail_pending_requests(&self) {
         drop(self.pending.lock().take());
     }
 }
@@ -509,7 +509,7 @@ mod tests {
         let deadline = Instant::now() + Duration::from_secs(2);
         while Instant::now() < deadline {
             assert!(matches!(
-                link.connection().await,
+                link.get_or_connect().await,
                 Err(LinkError::WrongPeer(..))
             ));
             tokio::time::sleep(Duration::from_millis(5)).await;

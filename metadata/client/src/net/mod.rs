@@ -24,8 +24,8 @@ pub use keys::{ConnectionKeys, EncryptionSetupError};
 pub use link::{Connection, ExpectedPeer, Identity, Link, LinkError};
 pub use outbox::Outbox;
 pub use requests::{
-    ExportOptions, ExportRequest, ExportStarted, GROUP_HEARTBEATS_LEVEL, METRICS_REQUEST, Members,
-    MembersRequest, RESUMABLE_SNAPSHOTS_LEVEL, VersionedMembers,
+    ExportOptions, ExportRequest, ExportStarted, GROUP_HEARTBEATS_LEVEL, METRICS_REQUEST_BODY,
+    Members, MembersRequest, RESUMABLE_SNAPSHOTS_LEVEL, VersionedMembers,
 };
 pub use token::{JoinToken, TokenError};
 

@@ -20,8 +20,8 @@ const BACKPRESSURE_BYTES: usize = 8 << 20;
 pub struct Outbox {
     write_half: OwnedWriteHalf,
     /// Encrypts outgoing data; `None` on a plaintext connection. Only the current writer uses it.
-    sealer: Option<Mutex<Sealer>>,
-    state: Mutex<State>,
+    encryptor: Option<Mutex<Sealer>>,
+    state: Mutex<OutboxState>,
     /// Notified when there is data to write, or the connection is closed.
     writer_wakeup: Notify,
     /// Notified after each write.
@@ -29,9 +29,9 @@ pub struct Outbox {
 }
 
 #[derive(Default)]
-struct State {
-    queued_bytes: Vec<u8>,
-    /// Encrypted bytes that are not sent yet. They go out before `queued_bytes`.
+struct OutboxState {
+    queued_plaintext: Vec<u8>,
+    /// Encrypted bytes that are not sent yet. They go out before `queued_plaintext`.
     unsent_ciphertext: Vec<u8>,
     /// Whether a write is in progress outside the lock.
     is_writing: bool,
@@ -43,7 +43,7 @@ impl Outbox {
         let (sealer, state) = (sealer.map(Mutex::new), Mutex::default());
         Self {
             write_half,
-            sealer,
+            encryptor: sealer,
             state,
             writer_wakeup: Notify::new(),
             write_finished: Notify::new(),
@@ -54,7 +54,7 @@ impl Outbox {
     /// connection is closed or encoding fails.
     pub fn enqueue(&self, encode: impl FnOnce(&mut Vec<u8>) -> io::Result<()>) -> bool {
         let mut state = self.state.lock();
-        !state.is_closed && encode(&mut state.queued_bytes).is_ok()
+        !state.is_closed && encode(&mut state.queued_plaintext).is_ok()
     }
 
     pub(crate) fn is_closed(&self) -> bool {
@@ -68,20 +68,20 @@ impl Outbox {
 
     /// Sends as much as the socket accepts without blocking. The connection's task sends the rest.
     pub fn try_flush(&self) {
-        let Some(bytes) = self.begin_write() else {
+        let Some(bytes) = self.take_bytes_to_write() else {
             return;
         };
-        let mut sent_bytes = 0;
-        while sent_bytes < bytes.len() {
-            match self.write_half.try_write(&bytes[sent_bytes..]) {
+        let mut sent_len = 0;
+        while sent_len < bytes.len() {
+            match self.write_half.try_write(&bytes[sent_len..]) {
                 Ok(0) => break,
-                Ok(written_len) => sent_bytes += written_len,
+                Ok(written_len) => sent_len += written_len,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(_) => break,
             }
         }
-        let is_fully_sent = sent_bytes == bytes.len();
-        self.finish_write(bytes, sent_bytes);
+        let is_fully_sent = sent_len == bytes.len();
+        self.finish_write(bytes, sent_len);
         if !is_fully_sent {
             self.writer_wakeup.notify_one();
         }
@@ -94,7 +94,7 @@ impl Outbox {
             {
                 let state = self.state.lock();
                 if state.is_closed
-                    || state.queued_bytes.len() + state.unsent_ciphertext.len()
+                    || state.queued_plaintext.len() + state.unsent_ciphertext.len()
                         <= BACKPRESSURE_BYTES
                 {
                     return;
@@ -108,7 +108,7 @@ impl Outbox {
     pub fn close(&self) {
         let mut state = self.state.lock();
         state.is_closed = true;
-        (state.queued_bytes, state.unsent_ciphertext) = (Vec::new(), Vec::new());
+        (state.queued_plaintext, state.unsent_ciphertext) = (Vec::new(), Vec::new());
         drop(state);
         self.writer_wakeup.notify_one();
         self.write_finished.notify_waiters();
@@ -120,7 +120,7 @@ impl Outbox {
             self.writer_wakeup.notified().await;
             // Yield so that other producers can add to this batch.
             tokio::task::yield_now().await;
-            while let Some(bytes) = self.begin_write() {
+            while let Some(bytes) = self.take_bytes_to_write() {
                 match self.write_some(&bytes).await {
                     Ok(sent_bytes) => self.finish_write(bytes, sent_bytes),
                     Err(_) => return self.close(),
@@ -146,11 +146,11 @@ impl Outbox {
         }
     }
 
-    fn begin_write(&self) -> Option<Vec<u8>> {
+    fn take_bytes_to_write(&self) -> Option<Vec<u8>> {
         let mut state = self.state.lock();
         if state.is_writing
             || state.is_closed
-            || (state.queued_bytes.is_empty() && state.unsent_ciphertext.is_empty())
+            || (state.queued_plaintext.is_empty() && state.unsent_ciphertext.is_empty())
         {
             return None;
         }
@@ -158,9 +158,9 @@ impl Outbox {
         if !state.unsent_ciphertext.is_empty() {
             return Some(std::mem::take(&mut state.unsent_ciphertext));
         }
-        let queued_bytes = std::mem::take(&mut state.queued_bytes);
+        let queued_bytes = std::mem::take(&mut state.queued_plaintext);
         drop(state);
-        let Some(sealer) = &self.sealer else {
+        let Some(sealer) = &self.encryptor else {
             return Some(queued_bytes);
         };
         let mut ciphertext = Vec::with_capacity(queued_bytes.len() + queued_bytes.len() / 512 + 64);
@@ -177,17 +177,17 @@ impl Outbox {
         if !state.is_closed {
             if sent_bytes < bytes.len() {
                 bytes.drain(..sent_bytes);
-                if self.sealer.is_some() {
+                if self.encryptor.is_some() {
                     state.unsent_ciphertext = bytes;
                 } else {
-                    bytes.append(&mut state.queued_bytes);
-                    state.queued_bytes = bytes;
+                    bytes.append(&mut state.queued_plaintext);
+                    state.queued_plaintext = bytes;
                 }
-            } else if !state.queued_bytes.is_empty() {
+            } else if !state.queued_plaintext.is_empty() {
                 self.writer_wakeup.notify_one();
             } else if bytes.capacity() <= BACKPRESSURE_BYTES / 8 {
                 bytes.clear();
-                state.queued_bytes = bytes;
+                state.queued_plaintext = bytes;
             }
         }
         drop(state);

@@ -15,7 +15,7 @@ pub const GROUP_HEARTBEATS_LEVEL: Level = Level(3);
 
 /// Body of a status request that asks for the replica's latency metrics instead of its status. A
 /// replica of an older release ignores the body, and responds with its status.
-pub const METRICS_REQUEST: u8 = 2;
+pub const METRICS_REQUEST_BODY: u8 = 2;
 
 /// A change to, or a query of, a group's membership.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -82,7 +82,7 @@ pub enum ExportRequest {
     /// Returns the next chunk of the export with this id. An empty chunk marks the end.
     Next(u64),
     /// Cancels the export with this id.
-    End(u64),
+    Cancel(u64),
     /// Like `Begin`, but followers can serve it too. Not supported for group 0. Requires feature
     /// level 3.
     BeginWithOptions(ExportOptions),
@@ -97,8 +97,8 @@ pub struct ExportOptions {
     /// The export must include at least this log index.
     pub min_applied_index: u64,
     /// Export only the changes after this log index. If the replica's change log does not cover
-    /// them all, the response is [`ExportStarted::CHANGES_UNKNOWN`].
-    pub since: Option<u64>,
+    /// them all, the response is [`ExportStarted::CHANGE_LOG_INCOMPLETE`].
+    pub since_log_index: Option<u64>,
     /// Whether the group's leader may serve the export.
     pub allow_leader: bool,
 }
@@ -117,7 +117,7 @@ pub struct ExportStarted {
 impl ExportStarted {
     /// No export was started, because this replica's change log does not cover all of the requested
     /// changes.
-    pub const CHANGES_UNKNOWN: Self = Self {
+    pub const CHANGE_LOG_INCOMPLETE: Self = Self {
         export_id: 0,
         applied: 0,
         last_fence: 0,

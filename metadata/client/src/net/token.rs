@@ -13,8 +13,8 @@ use thiserror::Error;
 /// Prefix of a joining machine's hello. It cannot be confused with a member's hello, which starts
 /// with the protocol version, a small number.
 const JOIN_HELLO_PREFIX: &[u8; 8] = b"join v1\n";
-const TOKEN_CONTEXT: &str = "tenfour token to join v1";
-const KEY_CONTEXT: &str = "tenfour key of a token to join v1";
+const TOKEN_KDF_CONTEXT: &str = "tenfour token to join v1";
+const HANDSHAKE_KEY_KDF_CONTEXT: &str = "tenfour key of a token to join v1";
 const ID_HEX_DIGITS: usize = 16;
 const TOKEN_HEX_DIGITS: usize = ID_HEX_DIGITS + 32;
 
@@ -35,7 +35,7 @@ pub struct JoinToken {
 impl JoinToken {
     /// Derives the token with this id from the cluster key.
     pub fn new(key: &ClusterKey, id: u64) -> Self {
-        let mut hasher = blake3::Hasher::new_derive_key(TOKEN_CONTEXT);
+        let mut hasher = blake3::Hasher::new_derive_key(TOKEN_KDF_CONTEXT);
         let digest = *hasher
             .update(key.expose())
             .update(&id.to_le_bytes())
@@ -61,7 +61,10 @@ impl JoinToken {
 
     /// Returns the key with which both ends authenticate in the handshake.
     pub fn key(&self) -> ClusterKey {
-        ClusterKey::from_bytes(blake3::derive_key(KEY_CONTEXT, &self.secret.to_le_bytes()))
+        ClusterKey::from_bytes(blake3::derive_key(
+            HANDSHAKE_KEY_KDF_CONTEXT,
+            &self.secret.to_le_bytes(),
+        ))
     }
 
     /// Returns the handshake message that the joining machine sends.

@@ -8,12 +8,12 @@
 //! request's response instead of sending a duplicate.
 //!
 //! Second, a request is limited to the size that the link has recently delivered within that
-//! timeout ([`SizeLimit`]).
+//! timeout ([`AppendSizeLimit`]).
 //!
 //! Third, large requests use a separate connection, so that heartbeats, votes and reads do not
 //! queue behind them.
 
-use super::{CallError, Client, PeerConnections, TimeoutLogger, decode_response, encode};
+use super::{CallError, Client, PeerConnections, TimeoutLogger, decode_response, postcard_encoder};
 use crate::raft_types::{Entry, LogId, TypeConfig, Vote};
 use crate::store::entry_bytes;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
@@ -24,7 +24,7 @@ use tenfour_metadata_client::net::{Connection, Frame, Kind, LinkError};
 use tenfour_types::Scaled;
 use tokio::task::JoinSet;
 
-/// Bounds of a [`SizeLimit`], in bytes.
+/// Bounds of a [`AppendSizeLimit`], in bytes.
 const SIZE_LIMIT_MIN: usize = 32 << 10;
 const SIZE_LIMIT_MAX: usize = 2 << 20;
 /// Requests larger than this many bytes use the bulk connection.
@@ -42,15 +42,15 @@ pub(super) fn transfer_timeout(message_bytes: usize) -> Duration {
 /// Maximum bytes of entries per request to one peer, shared by all groups. It adapts to request
 /// latency. That latency includes the wait behind other groups' requests, so the limit also shrinks
 /// when many groups have a backlog at the same time.
-pub(super) struct SizeLimit(AtomicUsize);
+pub(super) struct AppendSizeLimit(AtomicUsize);
 
-impl Default for SizeLimit {
+impl Default for AppendSizeLimit {
     fn default() -> Self {
         Self(AtomicUsize::new(SIZE_LIMIT_MIN))
     }
 }
 
-impl SizeLimit {
+impl AppendSizeLimit {
     /// Drops the entries beyond the limit, but always keeps the first entry. Returns the size in
     /// bytes of the remaining entries.
     fn truncate(&self, entries: &mut Vec<Entry>) -> usize {
@@ -111,7 +111,7 @@ impl InFlightAppend {
         timeout: Duration,
     ) -> Self {
         let requested_count = rpc.entries.len();
-        let request_bytes = peer.size_limit.truncate(&mut rpc.entries);
+        let request_bytes = peer.append_size_limit.truncate(&mut rpc.entries);
         let was_truncated = rpc.entries.len() < requested_count;
         let (vote, prev_log_id, last_sent_log_id) = (rpc.vote, rpc.prev_log_id, last_log_id(&rpc));
         let mut task = JoinSet::new();
@@ -119,13 +119,13 @@ impl InFlightAppend {
             let started_at = Instant::now();
             let outcome = send_append(&peer, group, &rpc, request_bytes, timeout).await;
             match &outcome {
-                Ok(_) => peer.size_limit.adapt(
+                Ok(_) => peer.append_size_limit.adapt(
                     request_bytes,
                     was_truncated,
                     started_at.elapsed(),
                     timeout.mul_f64(0.75),
                 ),
-                Err(_) => peer.size_limit.reset(),
+                Err(_) => peer.append_size_limit.reset(),
             }
             outcome
         });
@@ -157,17 +157,17 @@ async fn send_append(
     timeout: Duration,
 ) -> Result<Frame, LinkError> {
     let (control_connection, is_bulk) = (
-        peer.link.connection().await?,
+        peer.control_link.get_or_connect().await?,
         request_bytes > BULK_THRESHOLD_BYTES,
     );
     let connection = if is_bulk {
-        peer.bulk_link.connection().await?
+        peer.bulk_link.get_or_connect().await?
     } else {
         Arc::clone(&control_connection)
     };
     let outcome = tokio::select! {
         biased;
-        outcome = connection.request_with_timeout(transfer_timeout(request_bytes), Kind::Append, group, encode(rpc)) => outcome,
+        outcome = connection.request_with_timeout(transfer_timeout(request_bytes), Kind::Append, group, postcard_encoder(rpc)) => outcome,
         () = send_heartbeats_until_closed(&control_connection, group, rpc.vote, timeout) => Err(LinkError::ConnectionLost),
     };
     if is_bulk && outcome.is_err() {
@@ -196,7 +196,7 @@ async fn send_heartbeats_until_closed(
             interval,
             Kind::Append,
             group,
-            encode(&heartbeat),
+            postcard_encoder(&heartbeat),
         );
         let _ = futures::future::join(request, tokio::time::sleep(interval)).await;
     }
@@ -216,7 +216,7 @@ impl Client {
             self.network.group,
             last_log_id(&rpc),
         );
-        let timeout_logger = TimeoutLogger::new(peer.link.address(), timeout);
+        let timeout_logger = TimeoutLogger::new(peer.control_link.address(), timeout);
         self.in_flight_append
             .take_if(|in_flight_append| !in_flight_append.is_prefix_of(&rpc));
         let in_flight_append = self
@@ -247,7 +247,7 @@ mod tests {
     const TARGET_LATENCY: Duration = Duration::from_millis(200);
 
     /// Returns the limit after twenty maximum-size requests over a link of this speed.
-    fn converged_limit(limit: &SizeLimit, bytes_per_second: f64) -> usize {
+    fn converged_limit(limit: &AppendSizeLimit, bytes_per_second: f64) -> usize {
         for _ in 0..20 {
             let bytes = limit.0.load(Ordering::Relaxed);
             limit.adapt(
@@ -262,7 +262,7 @@ mod tests {
 
     #[test]
     fn size_limit_follows_the_speed_of_the_link() {
-        let limit = SizeLimit::default();
+        let limit = AppendSizeLimit::default();
         assert_eq!(converged_limit(&limit, 1e9), SIZE_LIMIT_MAX);
         assert!(converged_limit(&limit, 1e6).abs_diff(200_000) < 100);
         assert_eq!(converged_limit(&limit, 1e4), SIZE_LIMIT_MIN);

@@ -18,8 +18,8 @@
 //! replica.
 
 use super::append::transfer_timeout;
-use super::transfers::TableCopy;
-use super::{CallError, Client, SnapshotBegin, encode};
+use super::transfers::OutgoingTableCopy;
+use super::{CallError, Client, SnapshotBegin, postcard_encoder};
 use crate::raft_types::{Entry, LogId, TypeConfig, Vote};
 use crate::store::{ArchiveReader, LogStore, entry_bytes};
 use openraft::error::{Fatal, StreamingError, Unreachable};
@@ -75,9 +75,12 @@ impl Client {
         &self,
         vote: Vote,
         snapshot: Snapshot<TypeConfig>,
-        unfinished_copy: &mut Option<TableCopy>,
+        unfinished_copy: &mut Option<OutgoingTableCopy>,
     ) -> Result<Vote, StreamingError<TypeConfig, Fatal<u64>>> {
-        match self.transfer(vote, snapshot, unfinished_copy).await {
+        match self
+            .send_missing_log_or_tables(vote, snapshot, unfinished_copy)
+            .await
+        {
             Ok(()) => Ok(vote),
             Err(TransferError::HigherVote(newer_vote)) => Ok(newer_vote),
             Err(TransferError::Call(error)) => {
@@ -91,15 +94,15 @@ impl Client {
         }
     }
 
-    async fn transfer(
+    async fn send_missing_log_or_tables(
         &self,
         vote: Vote,
         snapshot: Snapshot<TypeConfig>,
-        unfinished_copy: &mut Option<TableCopy>,
+        unfinished_copy: &mut Option<OutgoingTableCopy>,
     ) -> Result<(), TransferError> {
         let link = self.link()?;
         // Connect first, so that no transfer permit is held for an unreachable peer.
-        link.connection().await.map_err(CallError::from)?;
+        link.get_or_connect().await.map_err(CallError::from)?;
         let _permit = self.acquire_permit(link, vote).await?;
         // Use a dedicated connection. A replica that is installing a snapshot ignores that group's
         // heartbeats, and their timeouts repeatedly close the shared connection.
@@ -108,7 +111,10 @@ impl Client {
             .await
             .map_err(CallError::from)?;
         let last_log_id = snapshot.meta.last_log_id;
-        if self.send_log(connection, vote, last_log_id).await? {
+        if self
+            .try_send_missing_entries(connection, vote, last_log_id)
+            .await?
+        {
             return Ok(());
         }
         *unfinished_copy =
@@ -123,10 +129,13 @@ impl Client {
             self.send_tables(connection, table_copy).await?;
             *unfinished_copy = None;
             // The peer's status may not show the installed snapshot yet. Wait until it does, or
-            // `send_log` could fail and trigger another full copy.
+            // `try_send_missing_entries` could fail and trigger another full copy.
             self.wait_until_applied(connection, vote, snapshot_index)
                 .await?;
-            if self.send_log(connection, vote, last_log_id).await? {
+            if self
+                .try_send_missing_entries(connection, vote, last_log_id)
+                .await?
+            {
                 return Ok(());
             }
         }
@@ -151,8 +160,9 @@ impl Client {
             match timeout(HEARTBEAT_INTERVAL.scaled(), &mut permit_future).await {
                 Ok(permit) => return Ok(permit.map_err(io::Error::other)?),
                 Err(_) => {
-                    let connection = link.connection().await.map_err(CallError::from)?;
-                    self.append(&connection, vote, None, Vec::new()).await?;
+                    let connection = link.get_or_connect().await.map_err(CallError::from)?;
+                    self.send_committed_entries(&connection, vote, None, Vec::new())
+                        .await?;
                 }
             }
         }
@@ -160,7 +170,7 @@ impl Client {
 
     /// Sends the entries that the peer lacks, up to `last_log_id`. Returns `false` if some are
     /// unavailable or the peer's log does not match.
-    async fn send_log(
+    async fn try_send_missing_entries(
         &self,
         connection: &Connection,
         vote: Vote,
@@ -193,7 +203,7 @@ impl Client {
                     return Ok(false);
                 };
                 if !self
-                    .append(connection, vote, Some(prev_log_id), entries)
+                    .send_committed_entries(connection, vote, Some(prev_log_id), entries)
                     .await?
                 {
                     return Ok(false);
@@ -216,7 +226,7 @@ impl Client {
                 "a lagging replica caught up from the log"
             );
         }
-        self.append(connection, vote, Some(last_log_id), Vec::new())
+        self.send_committed_entries(connection, vote, Some(last_log_id), Vec::new())
             .await
     }
 
@@ -242,15 +252,15 @@ impl Client {
         vote: Vote,
         index: u64,
     ) -> Result<(), TransferError> {
-        let mut last_progress = (0, Instant::now());
+        let mut last_applied_index_and_time = (0, Instant::now());
         loop {
             let applied_index = self.peer_applied_index(connection).await?.unwrap_or(0);
             if applied_index >= index {
                 return Ok(());
             }
-            if applied_index > last_progress.0 {
-                last_progress = (applied_index, Instant::now());
-            } else if last_progress.1.elapsed() > APPLY_TIMEOUT.scaled() {
+            if applied_index > last_applied_index_and_time.0 {
+                last_applied_index_and_time = (applied_index, Instant::now());
+            } else if last_applied_index_and_time.1.elapsed() > APPLY_TIMEOUT.scaled() {
                 return Err(CallError::Rejected(
                     "the lagging replica has stopped applying the log entries sent to it"
                         .to_owned(),
@@ -258,20 +268,21 @@ impl Client {
                 .into());
             }
             sleep(POLL_INTERVAL).await;
-            self.append(connection, vote, None, Vec::new()).await?;
+            self.send_committed_entries(connection, vote, None, Vec::new())
+                .await?;
         }
     }
 
     /// Appends committed entries after `prev_log_id`, and returns whether the peer's log matched.
     /// With no `prev_log_id` and no entries, this is a heartbeat.
-    async fn append(
+    async fn send_committed_entries(
         &self,
         connection: &Connection,
         vote: Vote,
         prev_log_id: Option<LogId>,
         entries: Vec<Entry>,
     ) -> Result<bool, TransferError> {
-        self.ensure_leader(vote)?;
+        self.ensure_not_deposed(vote)?;
         let leader_commit = entries.last().map(|entry| entry.log_id).or(prev_log_id);
         let timeout = transfer_timeout(entries.iter().map(entry_bytes).sum());
         let rpc = AppendEntriesRequest::<TypeConfig> {
@@ -281,7 +292,7 @@ impl Client {
             leader_commit,
         };
         match self
-            .call_on_connection(connection, timeout, Kind::Append, encode(&rpc))
+            .call_on_connection(connection, timeout, Kind::Append, postcard_encoder(&rpc))
             .await?
         {
             AppendEntriesResponse::Success => Ok(true),
@@ -298,7 +309,7 @@ impl Client {
         connection: &Connection,
         vote: Vote,
         snapshot: Snapshot<TypeConfig>,
-    ) -> Result<TableCopy, TransferError> {
+    ) -> Result<OutgoingTableCopy, TransferError> {
         let Snapshot { meta, snapshot } = snapshot;
         let request = SnapshotBegin {
             vote,
@@ -309,10 +320,10 @@ impl Client {
                 connection,
                 CONTROL_REQUEST_TIMEOUT.scaled(),
                 Kind::SnapshotBegin,
-                encode(&request),
+                postcard_encoder(&request),
             )
             .await?;
-        let table_copy = TableCopy {
+        let table_copy = OutgoingTableCopy {
             vote,
             meta,
             stream: *snapshot,
@@ -328,7 +339,7 @@ impl Client {
     async fn try_resume_copy(
         &self,
         connection: &Connection,
-        table_copy: &mut TableCopy,
+        table_copy: &mut OutgoingTableCopy,
     ) -> Result<bool, TransferError> {
         if connection.max_feature_level.min(Level::process_max()) < RESUMABLE_SNAPSHOTS_LEVEL {
             return Ok(false);
@@ -337,7 +348,7 @@ impl Client {
             connection,
             CONTROL_REQUEST_TIMEOUT.scaled(),
             Kind::SnapshotResume,
-            encode(&table_copy.session),
+            postcard_encoder(&table_copy.session),
         );
         match response_future.await {
             Ok((session, received_bytes)) => {
@@ -353,7 +364,7 @@ impl Client {
     async fn send_tables(
         &self,
         connection: &Connection,
-        table_copy: &mut TableCopy,
+        table_copy: &mut OutgoingTableCopy,
     ) -> Result<(), TransferError> {
         self.network.catch_up_tracker.start_tracking(
             self.peer_id,
@@ -370,7 +381,7 @@ impl Client {
             // openraft sends no heartbeats during a transfer. Send them here, or the peer of an
             // idle group would start an election.
             if last_heartbeat_at.elapsed() > HEARTBEAT_INTERVAL.scaled() {
-                self.append(connection, table_copy.vote, None, Vec::new())
+                self.send_committed_entries(connection, table_copy.vote, None, Vec::new())
                     .await?;
                 last_heartbeat_at = Instant::now();
             }
@@ -397,7 +408,7 @@ impl Client {
             connection,
             INSTALL_TIMEOUT.scaled(),
             Kind::SnapshotEnd,
-            encode(&table_copy.session),
+            postcard_encoder(&table_copy.session),
         );
         let peer_vote: Vote = install_request.await?;
         if peer_vote > table_copy.vote {

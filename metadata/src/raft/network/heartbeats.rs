@@ -12,7 +12,7 @@
 //!
 //! - *Renewing the leader's lease*, during which a follower neither campaigns nor votes for others.
 //!   [`GroupLiveness`] records when the leader was last heard. The `election` module measures
-//!   openraft's timeouts from that time, and [`GroupLiveness::lease_rejection`] rejects candidates
+//!   openraft's timeouts from that time, and [`GroupLiveness::deny_vote_during_leader_lease`] rejects candidates
 //!   as openraft would. Reads never rely on the lease: they are confirmed by their own round of
 //!   messages ([`read_index`]), sent after the read arrived.
 //! - *Announcing a new vote to followers, or to a deposed leader.* A follower accepts the heartbeat
@@ -41,7 +41,7 @@
 
 mod read_index;
 
-use super::{GroupNetwork, PeerLinks, TimeoutLogger, encode};
+use super::{GroupNetwork, PeerLinks, TimeoutLogger, postcard_encoder};
 use crate::raft::timing::RaftTiming;
 use crate::raft_types::{Raft, Replica, Vote};
 use openraft::metrics::RaftServerMetrics;
@@ -81,7 +81,7 @@ enum FollowerStatus {
 /// The response to a combined heartbeat: the groups for which the responder needs a real
 /// `AppendEntries`. Each flag is `true` if the responder follows the sender but is behind, and
 /// `false` if it does not follow the sender.
-pub(crate) type FallbackGroups = Vec<(u16, bool)>;
+pub(crate) type GroupsNeedingAppend = Vec<(u16, bool)>;
 
 /// Peers' replica ids, each with the link to that peer.
 type PeerLinkList = Vec<(u64, Arc<Link>)>;
@@ -106,13 +106,13 @@ pub(crate) struct GroupLiveness {
     /// When this follower last heard from its leader.
     last_heartbeat_at: Mutex<Option<Instant>>,
     /// Set while this replica is the leader.
-    leadership: Mutex<Option<Leadership>>,
+    leadership: Mutex<Option<FollowerAcks>>,
     /// The replicas that confirmed this leader in the last `ReadIndex` round.
-    last_read_majority: Mutex<BTreeSet<u64>>,
+    last_read_index_quorum: Mutex<BTreeSet<u64>>,
 }
 
 /// A leader's record of its followers' acknowledgements.
-struct Leadership {
+struct FollowerAcks {
     vote: Vote,
     /// When this leader prepared its first combined heartbeat. Used as the acknowledgement time of
     /// peers that have not responded yet.
@@ -144,7 +144,7 @@ impl GroupLiveness {
             election_delay,
             last_heartbeat_at,
             leadership,
-            last_read_majority: Mutex::default(),
+            last_read_index_quorum: Mutex::default(),
         });
         liveness
             .network
@@ -158,7 +158,7 @@ impl GroupLiveness {
 
     /// Returns the time since the leader's last combined heartbeat, or `None` if there is no leader
     /// or the leader sends no combined heartbeats.
-    pub(crate) fn leader_silence(&self) -> Option<Duration> {
+    pub(crate) fn time_since_leader_heartbeat(&self) -> Option<Duration> {
         let has_leader = self.network.vote.lock().is_some_and(|vote| vote.committed);
         self.last_heartbeat_at
             .lock()
@@ -179,8 +179,8 @@ impl GroupLiveness {
 
     /// If this follower has heard from its leader within `lease_duration`, returns a response that
     /// denies a candidate's vote request. Otherwise returns `None`.
-    pub(crate) fn lease_rejection(&self) -> Option<VoteResponse<u64>> {
-        self.leader_silence()
+    pub(crate) fn deny_vote_during_leader_lease(&self) -> Option<VoteResponse<u64>> {
+        self.time_since_leader_heartbeat()
             .filter(|leader_silence| *leader_silence <= self.lease_duration)?;
         let last_log_id = self.raft.data_metrics().borrow().last_log;
         let vote = (*self.network.vote.lock())?;
@@ -262,7 +262,7 @@ impl GroupLiveness {
     /// Returns the heartbeat and its recipients, if this replica is the leader and all connected
     /// members support combined heartbeats. As a side effect, turns openraft's own heartbeats and
     /// timer ticks off while the group is quiet, and on otherwise.
-    fn next_heartbeat(&self) -> Option<(GroupHeartbeat, PeerLinkList)> {
+    fn prepare_heartbeat(&self) -> Option<(GroupHeartbeat, PeerLinkList)> {
         if self.failure().is_some() {
             // openraft's core may still be running although a task has failed. Disable its ticks,
             // so that it sends no heartbeats and starts no election.
@@ -288,7 +288,7 @@ impl GroupLiveness {
             .as_ref()
             .is_none_or(|leadership| leadership.vote != metrics.vote)
         {
-            *leadership = Some(Leadership {
+            *leadership = Some(FollowerAcks {
                 vote: metrics.vote,
                 started_at: Instant::now(),
                 acknowledged_at: BTreeMap::new(),
@@ -370,7 +370,7 @@ impl PeerLinks {
         &self,
         sender_id: u64,
         heartbeats: &[GroupHeartbeat],
-    ) -> FallbackGroups {
+    ) -> GroupsNeedingAppend {
         let fallback_groups = heartbeats.iter().filter_map(|heartbeat| {
             let follower_status = self
                 .liveness(heartbeat.group)
@@ -401,7 +401,7 @@ impl PeerLinks {
         let mut heartbeats_by_destination = BTreeMap::new();
         for (heartbeat, peers) in groups
             .iter()
-            .filter_map(|liveness| liveness.next_heartbeat())
+            .filter_map(|liveness| liveness.prepare_heartbeat())
         {
             for (peer_id, link) in peers {
                 let destination = (peer_id, link.address().clone());
@@ -422,7 +422,7 @@ impl PeerLinks {
         heartbeats: &[GroupHeartbeat],
         timeout: Duration,
     ) {
-        let connection = match link.connection().await {
+        let connection = match link.get_or_connect().await {
             Ok(connection) if connection.max_feature_level >= GROUP_HEARTBEATS_LEVEL => connection,
             Ok(_) => return,
             Err(error) => return error.log(Instant::now()),
@@ -430,7 +430,12 @@ impl PeerLinks {
         let sent_at = Instant::now();
         let timeout_logger = TimeoutLogger::new(link.address(), timeout);
         let response = connection
-            .request_with_timeout(timeout, Kind::GroupHeartbeats, 0, encode(&heartbeats))
+            .request_with_timeout(
+                timeout,
+                Kind::GroupHeartbeats,
+                0,
+                postcard_encoder(&heartbeats),
+            )
             .await;
         drop(timeout_logger);
         let Some(fallback_groups) = response.ok().as_ref().and_then(decode_fallback_groups) else {
@@ -440,11 +445,11 @@ impl PeerLinks {
             let Some(liveness) = self.liveness(heartbeat.group) else {
                 continue;
             };
-            let fallback = fallback_groups.get(&heartbeat.group);
-            if fallback.is_none_or(|is_following| *is_following) {
+            let is_following_if_append_needed = fallback_groups.get(&heartbeat.group);
+            if is_following_if_append_needed.is_none_or(|is_following| *is_following) {
                 liveness.record_ack(peer_id, heartbeat.vote, sent_at);
             }
-            if fallback.is_some() {
+            if is_following_if_append_needed.is_some() {
                 let _ = liveness.raft.trigger().heartbeat().await;
             }
         }
@@ -452,8 +457,8 @@ impl PeerLinks {
 }
 
 fn decode_fallback_groups(response: &Frame) -> Option<BTreeMap<u16, bool>> {
-    let groups = (response.kind == Kind::Done)
-        .then(|| response.decode::<FallbackGroups>())
+    let groups = (response.kind == Kind::Success)
+        .then(|| response.decode::<GroupsNeedingAppend>())
         .flatten()?;
     Some(groups.into_iter().collect())
 }

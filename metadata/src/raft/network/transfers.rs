@@ -19,7 +19,7 @@ const CONCURRENT_TRANSFERS_MAX: usize = 4;
 const INTERRUPTED_COPIES_MAX: usize = 8;
 
 /// An outgoing copy of a group's tables.
-pub(super) struct TableCopy {
+pub(super) struct OutgoingTableCopy {
     pub(super) vote: Vote,
     pub(super) meta: SnapshotMeta,
     pub(super) stream: SnapshotStream,
@@ -34,7 +34,7 @@ pub(super) struct TableCopy {
     pub(super) is_fully_sent: bool,
 }
 
-impl TableCopy {
+impl OutgoingTableCopy {
     /// Resumes at the offset that the replica reports. Returns `false` unless that offset is the
     /// start or end of the pending chunk.
     pub(super) fn resume(&mut self, received_bytes: u64) -> bool {
@@ -50,7 +50,7 @@ impl TableCopy {
 }
 
 /// Interrupted copies, each with the time of its interruption, keyed by group id and peer id.
-type InterruptedCopies = BTreeMap<(u16, u64), (Instant, TableCopy)>;
+type InterruptedCopies = BTreeMap<(u16, u64), (Instant, OutgoingTableCopy)>;
 
 /// The outgoing catch-up transfers of all groups in this process.
 pub(super) struct Transfers {
@@ -70,7 +70,12 @@ impl Default for Transfers {
 
 impl Transfers {
     /// Keeps an interrupted copy for up to `RESUME_TIMEOUT`.
-    pub(super) fn suspend(self: &Arc<Self>, group: u16, peer_id: u64, table_copy: TableCopy) {
+    pub(super) fn keep_interrupted(
+        self: &Arc<Self>,
+        group: u16,
+        peer_id: u64,
+        table_copy: OutgoingTableCopy,
+    ) {
         let mut interrupted_copies = self.interrupted_copies.lock();
         let Some(copies) = &mut *interrupted_copies else {
             return;
@@ -100,7 +105,7 @@ impl Transfers {
         group: u16,
         peer_id: u64,
         vote: Vote,
-    ) -> Option<TableCopy> {
+    ) -> Option<OutgoingTableCopy> {
         let (_, copy) = self
             .interrupted_copies
             .lock()
@@ -127,9 +132,9 @@ impl Transfers {
 mod tests {
     use super::*;
 
-    fn table_copy(session: u64) -> TableCopy {
+    fn table_copy(session: u64) -> OutgoingTableCopy {
         let (_, chunk_receiver) = tokio::sync::mpsc::channel(1);
-        TableCopy {
+        OutgoingTableCopy {
             vote: Vote::new(1, 1),
             meta: SnapshotMeta::default(),
             stream: SnapshotStream::from_chunks(chunk_receiver),
@@ -155,7 +160,7 @@ mod tests {
     async fn interrupted_copies_are_bounded_and_expire() {
         let transfers = Arc::<Transfers>::default();
         let peer_count = INTERRUPTED_COPIES_MAX as u64 + 1;
-        (1..=peer_count).for_each(|peer| transfers.suspend(1, peer, table_copy(peer)));
+        (1..=peer_count).for_each(|peer| transfers.keep_interrupted(1, peer, table_copy(peer)));
         assert!(
             transfers.take_interrupted(1, 1, Vote::new(1, 1)).is_none(),
             "the oldest copy must be evicted"
@@ -173,7 +178,7 @@ mod tests {
         transfers.drop_expired_copies(Instant::now() + 2 * RESUME_TIMEOUT.scaled());
         assert!(transfers.take_interrupted(1, 4, Vote::new(1, 1)).is_none());
         transfers.close();
-        transfers.suspend(1, 5, table_copy(5));
+        transfers.keep_interrupted(1, 5, table_copy(5));
         assert!(transfers.take_interrupted(1, 5, Vote::new(1, 1)).is_none());
     }
 }

@@ -14,7 +14,7 @@
 //! Neither rule helps if the only replicas that still have the entries are down when the
 //! rolled-back replica starts.
 
-use super::{GroupNetwork, decode_response, encode};
+use super::{GroupNetwork, decode_response, postcard_encoder};
 use crate::raft::timing::RaftTiming;
 use crate::raft_types::{LogId, Raft, Replica, Vote};
 use futures::future::join_all;
@@ -27,7 +27,7 @@ use tenfour_types::Scaled;
 
 /// For this many election timeouts after startup, a replica denies its vote to any candidate whose
 /// log is older than that of a voter that it has polled.
-const DEFERRAL_PERIOD_ELECTION_TIMEOUTS: u32 = 10;
+const STARTUP_POLL_ELECTION_TIMEOUTS: u32 = 10;
 
 /// Denies votes to candidates whose logs are known to be out of date. One per group.
 #[derive(Default)]
@@ -43,7 +43,7 @@ struct PeerLogs {
 }
 
 impl VoteGuard {
-    pub(in crate::raft) fn record_commit(&self, committed_log_id: Option<LogId>) {
+    pub(in crate::raft) fn record_leader_commit(&self, committed_log_id: Option<LogId>) {
         let mut logs = self.0.lock();
         logs.committed_log_id = logs.committed_log_id.max(committed_log_id);
     }
@@ -68,7 +68,7 @@ impl VoteGuard {
 }
 
 /// Polls the other voters for their last log ids, from startup until the group has a leader or
-/// `DEFERRAL_PERIOD_ELECTION_TIMEOUTS` election timeouts have passed. Then waits forever, since a
+/// `STARTUP_POLL_ELECTION_TIMEOUTS` election timeouts have passed. Then waits forever, since a
 /// task that exits counts as a failure of the group.
 pub(in crate::raft) async fn poll_peer_logs(
     raft: Raft,
@@ -77,8 +77,7 @@ pub(in crate::raft) async fn poll_peer_logs(
     timing: RaftTiming,
 ) {
     let (vote_guard, interval) = (&network.vote_guard, timing.heartbeat_interval.scaled());
-    let deadline =
-        Instant::now() + DEFERRAL_PERIOD_ELECTION_TIMEOUTS * timing.election_max.scaled();
+    let deadline = Instant::now() + STARTUP_POLL_ELECTION_TIMEOUTS * timing.election_max.scaled();
     while Instant::now() < deadline
         && vote_guard.0.lock().committed_log_id.is_none()
         && network.log.last_committed().is_none()
@@ -121,11 +120,16 @@ async fn fetch_last_log_id(
     let probe = async {
         let link = network.links.link(peer_id, replica).ok()?;
         let (connection, request) = (
-            link.connection().await.ok()?,
+            link.get_or_connect().await.ok()?,
             VoteRequest::new(Vote::default(), None),
         );
         let frame = connection
-            .request_with_timeout(timeout, Kind::Vote, network.group, encode(&request))
+            .request_with_timeout(
+                timeout,
+                Kind::Vote,
+                network.group,
+                postcard_encoder(&request),
+            )
             .await
             .ok()?;
         decode_response::<VoteResponse<u64>>(&frame)

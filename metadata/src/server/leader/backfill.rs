@@ -35,7 +35,7 @@ const BACKFILLS: [(&str, Backfill); 2] = [
         "stripe listing backfill",
         Backfill {
             is_done: is_stripe_index_complete,
-            make_command: |max_rows| IndexCommand::IndexStripes { limit: max_rows },
+            make_command: |max_rows| IndexCommand::BuildStripeIndex { limit: max_rows },
         },
     ),
     (
@@ -111,6 +111,6 @@ impl Backfill {
         let Ok(envelope) = postcard::to_stdvec(&envelope) else {
             return false;
         };
-        group.commit_local(Bytes::from(envelope)).await.is_ok()
+        group.commit_and_wait(Bytes::from(envelope)).await.is_ok()
     }
 }

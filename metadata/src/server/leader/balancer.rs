@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::cluster::RebalanceRate;
 use tenfour_metadata_client::api::index::SlotMove;
 use tenfour_metadata_client::api::{ClusterCommand, ClusterEnvelope};
-use tenfour_placement::{ClusterMap, extra_moves, next_moves};
+use tenfour_placement::{ClusterMap, moves_beyond_limit, next_moves};
 use tenfour_types::{Level, Scaled};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -28,13 +28,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const SLOT_MOVES_PER_STEP_MAX: usize = 32 << 10;
 
 pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
-    let mut last_state_without_moves = None;
+    let mut last_inputs_without_moves = None;
     let mut ticks = tokio::time::interval(POLL_INTERVAL.scaled());
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
         if !core.is_leader(0) {
-            (last_state_without_moves, *core.cluster.repair_rate.lock()) =
+            (last_inputs_without_moves, *core.cluster.repair_rate.lock()) =
                 (None, RepairRate::default());
             continue;
         }
@@ -51,10 +51,10 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
         let Ok(view) = core.cluster.local_view() else {
             continue;
         };
-        let current_state = Some((view.map.epoch, view.rebalance_rate));
+        let current_inputs = Some((view.map.epoch, view.rebalance_rate));
         // At feature level 1, a replica may not support `MoveSlots`, and its map would diverge.
         let is_feature_level_too_low = view.overview.level == Level::FIRST;
-        if last_state_without_moves == current_state
+        if last_inputs_without_moves == current_inputs
             || is_feature_level_too_low
             || !view.overview.groups_with_pending_fences.is_empty()
         {
@@ -67,7 +67,7 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
             continue;
         };
         let Some(command) = command else {
-            last_state_without_moves = current_state;
+            last_inputs_without_moves = current_inputs;
             continue;
         };
         let Ok(envelope) = postcard::to_stdvec(&ClusterEnvelope { id: None, command }) else {
@@ -75,7 +75,7 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
         };
         let _ = core
             .cluster_group()
-            .commit_local(Bytes::from(envelope))
+            .commit_and_wait(Bytes::from(envelope))
             .await;
     }
 }
@@ -90,9 +90,9 @@ fn plan_step(map: &ClusterMap, rate_limits: RebalanceRate) -> Option<ClusterComm
     if max_concurrent_moves == 0 || map.groups.is_empty() {
         return None;
     }
-    let has_many_moves_in_progress = map.slots_moving() > max_concurrent_moves / 2;
+    let has_many_moves_in_progress = map.moving_slot_count() > max_concurrent_moves / 2;
     let plan = if has_many_moves_in_progress {
-        extra_moves(map, max_concurrent_moves)
+        moves_beyond_limit(map, max_concurrent_moves)
     } else {
         next_moves(map, max_concurrent_moves)
     };
@@ -111,7 +111,7 @@ fn plan_step(map: &ClusterMap, rate_limits: RebalanceRate) -> Option<ClusterComm
     }
     tracing::info!(
         slots = moves.len(),
-        remaining = plan.remaining,
+        remaining = plan.unstarted_count,
         epoch = %map.epoch,
         "rebalancing: started moving placement group slots to other disks"
     );
@@ -165,7 +165,7 @@ mod tests {
                 };
                 8192
             ],
-            node_losses: 0,
+            target_node_tolerance: 0,
         };
         let command = plan_step(
             &map,

@@ -108,7 +108,7 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
             };
             let _ = core
                 .cluster_group()
-                .commit_local(Bytes::from(envelope))
+                .commit_and_wait(Bytes::from(envelope))
                 .await;
         }
     }
@@ -123,7 +123,7 @@ struct HeartbeatObservations<'a> {
 }
 
 impl HeartbeatObservations<'_> {
-    fn elapsed_since(&self, last_seen: Option<Instant>) -> Duration {
+    fn elapsed_since_or_since_election(&self, last_seen: Option<Instant>) -> Duration {
         self.now
             .saturating_duration_since(last_seen.unwrap_or(self.leadership_started_at))
     }
@@ -150,8 +150,10 @@ fn plan_node_and_disk_changes(
             .map(|(_, last_heartbeat)| last_heartbeat);
         let last_serving_at = last_heartbeat.and_then(|heartbeat| heartbeat.last_serving_at);
         let (time_since_heartbeat, time_not_serving) = (
-            observations.elapsed_since(last_heartbeat.map(|heartbeat| heartbeat.received_at)),
-            observations.elapsed_since(last_serving_at),
+            observations.elapsed_since_or_since_election(
+                last_heartbeat.map(|heartbeat| heartbeat.received_at),
+            ),
+            observations.elapsed_since_or_since_election(last_serving_at),
         );
         let reports_disk_status =
             last_heartbeat.is_some_and(|heartbeat| !heartbeat.offline_disks.is_empty());
@@ -337,7 +339,7 @@ mod tests {
             }
         }
 
-        fn heartbeat(&mut self, node: u32, poisoned_disks: &[u32]) {
+        fn receive_heartbeat(&mut self, node: u32, poisoned_disks: &[u32]) {
             let poisoned_disks = poisoned_disks.iter().map(|id| DiskId(*id)).collect();
             let (repair, gc) = (RepairProgress::default(), GcProgress::default());
             let scrub = ScrubProgress::default();
@@ -354,7 +356,7 @@ mod tests {
                 disks,
                 offline_disks,
                 metrics: Vec::new(),
-                clock,
+                clock_reading: clock,
             };
             self.heartbeats.insert(NodeId(node), heartbeat);
         }
@@ -382,7 +384,7 @@ mod tests {
                 nodes
                     .into_iter()
                     .filter(|node| !silent_nodes.contains(node))
-                    .for_each(|node| self.heartbeat(node, &[]));
+                    .for_each(|node| self.receive_heartbeat(node, &[]));
                 self.detect();
             }
         }
@@ -544,7 +546,7 @@ mod tests {
             leader.advance(10, &[1, 2, 3, 4]);
             let silent_since = leader.now;
             leader.now += Duration::from_secs(61);
-            (5..=14).for_each(|node| leader.heartbeat(node, &[]));
+            (5..=14).for_each(|node| leader.receive_heartbeat(node, &[]));
             leader.heartbeats.get_mut(&NodeId(14)).unwrap().disks = disks;
             assert!(leader.heartbeats[&NodeId(13)].received_at > silent_since);
             leader.detect();
@@ -561,7 +563,7 @@ mod tests {
         leader.advance(10, &[1, 2, 3, 4]);
         (leader.leadership_started_at, leader.heartbeats) = (leader.now, BTreeMap::new());
         leader.now += Duration::from_secs(61);
-        (6..=14).for_each(|node| leader.heartbeat(node, &[]));
+        (6..=14).for_each(|node| leader.receive_heartbeat(node, &[]));
         leader.detect();
         assert_eq!(
             (
@@ -661,7 +663,7 @@ mod tests {
     #[test]
     fn node_can_poison_only_its_own_disks() {
         let mut leader = MockLeader::new(14);
-        leader.heartbeat(5, &[5, 6, 99]);
+        leader.receive_heartbeat(5, &[5, 6, 99]);
         leader.detect();
         let poisoned_disks = leader
             .map

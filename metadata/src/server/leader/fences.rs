@@ -40,7 +40,7 @@ pub(in crate::server) async fn drive_new_group(core: Arc<ReplicaCore>, group: Me
 fn metadata_client(core: &ReplicaCore) -> Metadata {
     Metadata::unconnected(&MetadataConfig {
         cluster: core.hello.cluster,
-        cluster_key: core.identity.key.clone(),
+        cluster_key: core.link_identity.key.clone(),
         peers: core.peers.values().cloned().collect(),
         timeout: FENCE_TIMEOUT,
     })
@@ -114,7 +114,7 @@ async fn commit_pending_fences(
         return false;
     };
     core.cluster_group()
-        .commit_local(Bytes::from(done_envelope))
+        .commit_and_wait(Bytes::from(done_envelope))
         .await
         .is_ok()
 }

@@ -186,7 +186,7 @@ mod tests {
                 let outcome = removed
                     .core
                     .cluster_group()
-                    .commit_local(envelope.clone().into())
+                    .commit_and_wait(envelope.clone().into())
                     .await;
                 if let Err(RequestError::NotLeader(leader)) = outcome {
                     return leader.map(|(leader, _)| leader);

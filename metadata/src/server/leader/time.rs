@@ -88,15 +88,18 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
             now,
             core.heartbeat_timeouts.down_timeout,
         );
-        let Some(now_ms) =
+        let Some(next_time_ms) =
             majority_ms.and_then(|majority_ms| tracker.next_commit_time(majority_ms, now))
         else {
             continue;
         };
-        let clock_skew =
-            Duration::from_millis(majority_ms.unwrap_or(now_ms).saturating_sub(now_ms));
+        let clock_skew = Duration::from_millis(
+            majority_ms
+                .unwrap_or(next_time_ms)
+                .saturating_sub(next_time_ms),
+        );
         if clock_skew > SKEW_WARNING_THRESHOLD
-            && log_limiter.admit("clocks are ahead", now).is_some()
+            && log_limiter.should_log("clocks are ahead", now).is_some()
         {
             tracing::warn!(
                 ahead_s = clock_skew.as_secs(),
@@ -105,7 +108,9 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
                  replicas at the same time to adopt their time immediately"
             );
         }
-        let command = ClusterCommand::SetTime { now_ms };
+        let command = ClusterCommand::SetTime {
+            now_ms: next_time_ms,
+        };
         // Below the command's feature level, some replicas may be unable to decode it.
         if view.overview.level < CLUSTER_COMMAND_COUNTS.level_of(&command) {
             continue;
@@ -115,11 +120,11 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
         };
         if core
             .cluster_group()
-            .commit_local(Bytes::from(envelope))
+            .commit_and_wait(Bytes::from(envelope))
             .await
             .is_ok()
         {
-            tracker.record_commit(now_ms, now);
+            tracker.record_commit(next_time_ms, now);
         }
     }
 }
@@ -150,7 +155,7 @@ fn majority_time(
     let estimated_clock_ms = |node: &NodeId| {
         let (clock_ms, reported_at) = heartbeats
             .get(node)?
-            .clock
+            .clock_reading
             .filter(|(clock_ms, _)| *clock_ms >= CLOCK_VALID_FROM_MS)?;
         let age = now.saturating_duration_since(reported_at);
         (age <= max_age).then(|| clock_ms.saturating_add(age.as_millis() as u64))
@@ -208,10 +213,10 @@ impl TimeTracker {
     }
 
     fn is_commit_due(&self, now: Instant) -> bool {
-        let is_old = |(time_ms, observed_at): (u64, Instant)| {
+        let needs_update = |(time_ms, observed_at): (u64, Instant)| {
             time_ms == 0 || now.saturating_duration_since(observed_at) >= COMMIT_INTERVAL.scaled()
         };
-        self.latest_time.is_none_or(is_old)
+        self.latest_time.is_none_or(needs_update)
     }
 
     /// Returns the next time to commit: the nodes' majority time, capped by the rate limit. Returns
@@ -276,7 +281,7 @@ mod tests {
                 disks: Vec::new(),
                 offline_disks: Vec::new(),
                 metrics: Vec::new(),
-                clock: Some((clock.unwrap_or(NOON_MS), received_at)),
+                clock_reading: Some((clock.unwrap_or(NOON_MS), received_at)),
             };
             heartbeats.insert(id, heartbeat);
         }
@@ -417,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn time_is_needed_only_for_object_lock_lifecycle_and_key_deletion() {
+    fn time_is_needed_only_if_a_bucket_setting_or_key_deletion_uses_it() {
         let mut config = Config::default();
         let mut needs_time = |settings: BucketSettings| {
             config.settings.insert(BucketId(1), Arc::new(settings));

@@ -31,7 +31,7 @@ const MEMBERSHIP_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Poll interval while waiting for readers to release a removed group's tables. Only backup exports
 /// hold the tables for long.
-const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const TABLES_IN_USE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(in crate::server) async fn run(core: Arc<ReplicaCore>, factory: Arc<GroupFactory>) {
     futures::join!(
@@ -58,9 +58,9 @@ async fn start_incoming_groups(core: &ReplicaCore, factory: &GroupFactory) {
             .into_iter()
             .filter(|group| view.overview.index_groups.contains(group))
         {
-            if let Err(error) = start_group(core, factory, &view, group).await
+            if let Err(error) = start_empty_group(core, factory, &view, group).await
                 && let Some(suppressed_count) =
-                    log_limiter.admit(&error.to_string(), Instant::now())
+                    log_limiter.should_log(&error.to_string(), Instant::now())
             {
                 tracing::warn!(
                     %group,
@@ -77,7 +77,7 @@ async fn start_incoming_groups(core: &ReplicaCore, factory: &GroupFactory) {
 async fn remove_departed_groups(core: &Arc<ReplicaCore>, factory: &Arc<GroupFactory>) {
     let metadata = Metadata::unconnected(&MetadataConfig {
         cluster: core.hello.cluster,
-        cluster_key: core.identity.key.clone(),
+        cluster_key: core.link_identity.key.clone(),
         peers: core.peers.values().cloned().collect(),
         timeout: QUERY_TIMEOUT,
     });
@@ -95,7 +95,7 @@ async fn remove_departed_groups(core: &Arc<ReplicaCore>, factory: &Arc<GroupFact
         tokio::time::sleep(MEMBERSHIP_CHECK_INTERVAL.scaled()).await;
         while let Some(join_result) = removal_tasks.try_join_next() {
             if let Err(error) = join_result {
-                core.fail(format!(
+                core.report_fatal_error(format!(
                     "failed to remove a metadata group that has moved away: {error}"
                 ));
             }
@@ -132,13 +132,13 @@ async fn remove_departed_groups(core: &Arc<ReplicaCore>, factory: &Arc<GroupFact
 /// Starts a group with empty tables and log, after its leader has contacted this replica. Does
 /// nothing if a split will create the group on this replica, because it then starts from the local
 /// copy of its parent.
-async fn start_group(
+async fn start_empty_group(
     core: &ReplicaCore,
     factory: &GroupFactory,
     view: &ClusterView,
     group: MetaGroupId,
 ) -> Result<(), GroupFactoryError> {
-    if core.is_created_by_split(view, group) {
+    if core.will_be_created_by_split(view, group) {
         return Ok(());
     }
     let Some(_guard) = core.groups.lock_for_start(group.0).await else {
@@ -199,7 +199,7 @@ async fn remove_group(
             let tables = group.state_machine.tables();
             drop(group);
             while tables.is_in_use() {
-                tokio::time::sleep(RELEASE_POLL_INTERVAL).await;
+                tokio::time::sleep(TABLES_IN_USE_POLL_INTERVAL).await;
             }
             let _ = tokio::task::spawn_blocking(move || drop(tables)).await;
             Ok(membership_index)
@@ -215,7 +215,7 @@ async fn remove_group(
             tracing::info!(group = %group_id, "removed a metadata group that moved off this replica");
             core.groups.mark_cleaned_up(group_id.0);
         }
-        Err(error) => core.fail(format!(
+        Err(error) => core.report_fatal_error(format!(
             "failed to remove the remaining data of metadata group {group_id}: {error}"
         )),
     }

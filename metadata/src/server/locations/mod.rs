@@ -16,7 +16,7 @@ pub(super) use mover::run as lead;
 use crate::raft::RequestError;
 use crate::server::ReplicaCore;
 use rand::seq::IndexedRandom;
-use tenfour_metadata_client::api::cluster::INDEX_GROUPS_MAX;
+use tenfour_metadata_client::api::cluster::METADATA_GROUPS_MAX;
 use tenfour_metadata_client::net::Kind;
 use tenfour_types::MetaGroupId;
 
@@ -28,11 +28,11 @@ pub(super) fn not_hosted_error(
     group: u16,
     is_from_peer: bool,
 ) -> RequestError {
-    if group > INDEX_GROUPS_MAX {
+    if group > METADATA_GROUPS_MAX {
         return RequestError::Rejected("no such metadata group".to_owned());
     }
     if !is_from_peer {
-        return RequestError::NotLeader(find_host(core, MetaGroupId(group)));
+        return RequestError::NotLeader(pick_other_hosting_replica(core, MetaGroupId(group)));
     }
     if matches!(kind, Kind::Append | Kind::SnapshotBegin) {
         core.groups.request_start(group);
@@ -42,7 +42,7 @@ pub(super) fn not_hosted_error(
 
 /// Returns the id and address of a random other replica that hosts the group, according to group 0.
 /// May return `None` during a split, since the new group starts on some replicas before others.
-fn find_host(core: &ReplicaCore, group: MetaGroupId) -> Option<(u64, String)> {
+fn pick_other_hosting_replica(core: &ReplicaCore, group: MetaGroupId) -> Option<(u64, String)> {
     let view = core.cluster.local_view().ok()?;
     let location = view.locations.as_ref()?.groups.get(&group)?;
     let other_ids = location

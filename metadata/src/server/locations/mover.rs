@@ -4,7 +4,7 @@
 //! The mover has no persistent state of its own. It derives each step from the moved group's
 //! current membership, as reported by that group's leader, so a new leader of group 0 can resume
 //! after any failure. Late or duplicate requests have no effect. The mover's only in-memory state
-//! is its record of stalled moves ([`StalledMoves`]). It cancels a stalled move with `CancelMove`,
+//! is its record of stalled moves ([`StalledMoves`]). It cancels a stalled move with `CancelGroupMove`,
 //! as an operator would.
 
 use super::plan::{self, MoveStep};
@@ -31,7 +31,7 @@ const MOVE_COOLDOWN: Duration = Duration::from_secs(10);
 pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
     let metadata = Metadata::unconnected(&MetadataConfig {
         cluster: core.hello.cluster,
-        cluster_key: core.identity.key.clone(),
+        cluster_key: core.link_identity.key.clone(),
         peers: core.peers.values().cloned().collect(),
         timeout: QUERY_TIMEOUT,
     });
@@ -58,12 +58,12 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
             sync_locations(&core, &metadata, &view, locations).await
         } else if idle_since.elapsed() >= MOVE_COOLDOWN.scaled() {
             idle_since = Instant::now();
-            rebalance(&core, &metadata, &view, locations, &stalled_moves).await
+            start_move_if_unbalanced(&core, &metadata, &view, locations, &stalled_moves).await
         } else {
             Ok(())
         };
         if let Err(reason) = result.map_err(|error| error.to_string())
-            && let Some(suppressed_count) = log_limiter.admit(&reason, Instant::now())
+            && let Some(suppressed_count) = log_limiter.should_log(&reason, Instant::now())
         {
             tracing::warn!(
                 reason,
@@ -84,7 +84,7 @@ async fn advance_move(
     now: Instant,
 ) -> Result<(), MetadataError> {
     let result = execute_step(core, metadata, group_move, stalled_moves).await;
-    if stalled_moves.should_abort(group_move, &result, now)
+    if stalled_moves.record_step_and_check_abort(group_move, &result, now)
         && is_move_active(core, group_move)
         && let Err(reason) = &result
     {
@@ -95,7 +95,7 @@ async fn advance_move(
             %group, from, to, %reason,
             "aborting the move of a metadata group: its next step has been rejected for ten minutes"
         );
-        commit_command(core, ClusterCommand::CancelMove).await;
+        commit_command(core, ClusterCommand::CancelGroupMove).await;
     }
     result
 }
@@ -239,7 +239,7 @@ async fn sync_locations(
 }
 
 /// Starts moving a group to a replica that hosts fewer groups, if there is a suitable one.
-async fn rebalance(
+async fn start_move_if_unbalanced(
     core: &ReplicaCore,
     metadata: &Metadata,
     view: &ClusterView,
@@ -286,7 +286,7 @@ async fn commit_command(core: &ReplicaCore, command: ClusterCommand) {
     if let Ok(envelope) = postcard::to_stdvec(&ClusterEnvelope { id: None, command }) {
         let _ = core
             .cluster_group()
-            .commit_local(Bytes::from(envelope))
+            .commit_and_wait(Bytes::from(envelope))
             .await;
     }
 }
@@ -314,7 +314,7 @@ mod tests {
         let server_1 = start(1, &BTreeMap::from([(1, peers[&1])]), dir.path()).await;
         let server_2 = start(2, &peers, dir.path()).await;
         let (core, group) = (&server_1.core, MetaGroupId(1));
-        let key = core.identity.key.clone();
+        let key = core.link_identity.key.clone();
         let metadata = Metadata::unconnected(&MetadataConfig::new(
             core.hello.cluster,
             key,

@@ -34,11 +34,11 @@ pub(super) fn next_step(members: &Members, group_move: &GroupMove) -> MoveStep {
 }
 
 /// Returns the next group to move, with its source and destination replicas, both taken from
-/// `hosts`. A move is planned only if the source hosts at least two more groups than the
+/// `eligible_replicas`. A move is planned only if the source hosts at least two more groups than the
 /// destination. Among the groups that can move, picks the one with the highest id.
 pub(super) fn next_move(
     group_locations: &BTreeMap<MetaGroupId, Location>,
-    hosts: &BTreeSet<u64>,
+    eligible_replicas: &BTreeSet<u64>,
 ) -> Option<(MetaGroupId, u64, u64)> {
     let group_count = |host: u64| {
         group_locations
@@ -46,7 +46,7 @@ pub(super) fn next_move(
             .filter(|location| location.replicas.contains(&host))
             .count()
     };
-    let mut hosts_by_load: Vec<(usize, u64)> = hosts
+    let mut hosts_by_load: Vec<(usize, u64)> = eligible_replicas
         .iter()
         .map(|host| (group_count(*host), *host))
         .collect();
@@ -202,7 +202,7 @@ mod tests {
                         });
                     }
                     1 if rng.random_ratio(1, 4) => {
-                        simulation.apply_command(&ClusterCommand::CancelMove);
+                        simulation.apply_command(&ClusterCommand::CancelGroupMove);
                     }
                     1..=5 => delayed_requests.extend(simulation.next_request()),
                     _ if delayed_requests.is_empty() => {}

@@ -30,7 +30,7 @@ pub(super) struct StalledMoves {
 
 impl StalledMoves {
     /// Records the outcome of a step taken at `now`, and returns whether to abort the move.
-    pub(super) fn should_abort(
+    pub(super) fn record_step_and_check_abort(
         &mut self,
         group_move: &GroupMove,
         step_result: &Result<(), MetadataError>,
@@ -93,15 +93,19 @@ mod tests {
         let (mut stalled_moves, start) = (StalledMoves::default(), Instant::now());
         for minute in 0u32..10 {
             assert!(
-                !stalled_moves.should_abort(&move_to(4), &rejection(), start + minute * MINUTE),
+                !stalled_moves.record_step_and_check_abort(
+                    &move_to(4),
+                    &rejection(),
+                    start + minute * MINUTE
+                ),
                 "after {minute} minutes"
             );
         }
         assert!(!stalled_moves.should_avoid(4, start + 9 * MINUTE));
         let abort_time = start + 10 * MINUTE;
-        assert!(stalled_moves.should_abort(&move_to(4), &rejection(), abort_time));
+        assert!(stalled_moves.record_step_and_check_abort(&move_to(4), &rejection(), abort_time));
         assert!(
-            stalled_moves.should_abort(&move_to(4), &rejection(), abort_time),
+            stalled_moves.record_step_and_check_abort(&move_to(4), &rejection(), abort_time),
             "group 0 may not have committed the abort"
         );
         let aborted_move = GroupMove {
@@ -109,11 +113,15 @@ mod tests {
             ..move_to(4)
         };
         assert!(
-            !stalled_moves.should_abort(&aborted_move, &rejection(), abort_time),
+            !stalled_moves.record_step_and_check_abort(&aborted_move, &rejection(), abort_time),
             "a rollback is never aborted"
         );
         // An operator requests the same move again.
-        assert!(!stalled_moves.should_abort(&move_to(4), &rejection(), abort_time + MINUTE));
+        assert!(!stalled_moves.record_step_and_check_abort(
+            &move_to(4),
+            &rejection(),
+            abort_time + MINUTE
+        ));
         assert!(
             stalled_moves.should_avoid(4, abort_time + 59 * MINUTE)
                 && !stalled_moves.should_avoid(5, abort_time)
@@ -133,7 +141,11 @@ mod tests {
                 rejection()
             };
             assert!(
-                !stalled_moves.should_abort(&move_to(4), &step_result, start + minute * MINUTE),
+                !stalled_moves.record_step_and_check_abort(
+                    &move_to(4),
+                    &step_result,
+                    start + minute * MINUTE
+                ),
                 "after {minute} minutes"
             );
         }
@@ -141,10 +153,22 @@ mod tests {
         let no_leader_error = Err(MetadataError::Unavailable(
             "the group has no leader".to_owned(),
         ));
-        assert!(!stalled_moves.should_abort(&move_to(4), &no_leader_error, start + 4000 * MINUTE));
-        assert!(!stalled_moves.should_abort(&move_to(4), &rejection(), start + 4001 * MINUTE));
+        assert!(!stalled_moves.record_step_and_check_abort(
+            &move_to(4),
+            &no_leader_error,
+            start + 4000 * MINUTE
+        ));
+        assert!(!stalled_moves.record_step_and_check_abort(
+            &move_to(4),
+            &rejection(),
+            start + 4001 * MINUTE
+        ));
         assert!(
-            !stalled_moves.should_abort(&move_to(5), &rejection(), start + 4020 * MINUTE),
+            !stalled_moves.record_step_and_check_abort(
+                &move_to(5),
+                &rejection(),
+                start + 4020 * MINUTE
+            ),
             "another move restarts the timeout"
         );
     }

@@ -14,7 +14,9 @@ pub(in crate::server) enum ConnectionError {
     Hello(#[from] HelloError),
     #[error(transparent)]
     EncryptionSetup(#[from] EncryptionSetupError),
-    #[error("closed a connection before its handshake finished: too many unauthenticated connections")]
+    #[error(
+        "closed a connection before its handshake finished: too many unauthenticated connections"
+    )]
     Evicted,
     #[error("the peer did not complete the handshake in time")]
     HandshakeTimeout,

@@ -37,11 +37,11 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Active exports by id. Each channel forwards chunk requests to the task that serves the export.
 #[derive(Default)]
-pub(crate) struct Exports(Mutex<HashMap<u64, mpsc::Sender<Request>>>);
+pub(crate) struct ActiveExports(Mutex<HashMap<u64, mpsc::Sender<Request>>>);
 
 pub(in crate::server) async fn serve_export_request(request: Request) {
     match request.frame.decode::<ExportRequest>() {
-        Some(ExportRequest::Begin) => start_export(request).await,
+        Some(ExportRequest::Begin) => start_export_on_leader(request).await,
         Some(ExportRequest::Next(export_id)) => {
             let task_sender = request.core.exports.0.lock().get(&export_id).cloned();
             match task_sender {
@@ -53,7 +53,7 @@ pub(in crate::server) async fn serve_export_request(request: Request) {
                 None => request.reject("the metadata export has ended or expired: start a new one"),
             }
         }
-        Some(ExportRequest::End(export_id)) => {
+        Some(ExportRequest::Cancel(export_id)) => {
             // Dropping the sender ends the export's task.
             request.core.exports.0.lock().remove(&export_id);
             request.respond(&());
@@ -61,7 +61,7 @@ pub(in crate::server) async fn serve_export_request(request: Request) {
         Some(ExportRequest::BeginWithOptions(options)) => {
             start_export_with_options(request, options).await;
         }
-        Some(ExportRequest::TrimChangeLog(last_index)) => {
+        Some(ExportRequest::TrimChangeLog(last_log_index)) => {
             let tables = request
                 .core
                 .group(request.frame.group)
@@ -69,7 +69,7 @@ pub(in crate::server) async fn serve_export_request(request: Request) {
             // Ignore errors: the next trim request removes the remaining change log entries.
             tokio::task::spawn_blocking(move || {
                 if let Some(Tables::Index(store)) = tables.as_deref() {
-                    let _ = store.trim_change_log(last_index);
+                    let _ = store.trim_change_log(last_log_index);
                 }
             });
             request.respond(&());
@@ -79,7 +79,7 @@ pub(in crate::server) async fn serve_export_request(request: Request) {
 }
 
 /// Freezes the group's tables on the leader, and serves the snapshot until the export ends.
-async fn start_export(request: Request) {
+async fn start_export_on_leader(request: Request) {
     let (core, group) = (Arc::clone(&request.core), request.frame.group);
     let Some(raft_group) = core.group(group) else {
         return;
@@ -113,7 +113,7 @@ async fn start_export(request: Request) {
     }
 }
 
-/// Like `start_export`, but followers can serve it too, once they have applied
+/// Like `start_export_on_leader`, but followers can serve it too, once they have applied
 /// `options.min_applied_index`. Only for groups 1..n.
 async fn start_export_with_options(request: Request, options: ExportOptions) {
     let (core, group) = (Arc::clone(&request.core), request.frame.group);
@@ -140,7 +140,7 @@ async fn start_export_with_options(request: Request, options: ExportOptions) {
         }
         let (table, applied_index) = state_machine.freeze()?;
         let fence_number = last_fence(&*table)?;
-        let Some(base_log_index) = options.since else {
+        let Some(base_log_index) = options.since_log_index else {
             return Ok(Some((
                 SnapshotStream::from_frozen_table(table),
                 applied_index,
@@ -160,7 +160,7 @@ async fn start_export_with_options(request: Request, options: ExportOptions) {
     });
     match freeze_task.await {
         Ok(Ok(Some(snapshot))) => stream_export(request, snapshot).await,
-        Ok(Ok(None)) => request.respond(&ExportStarted::CHANGES_UNKNOWN),
+        Ok(Ok(None)) => request.respond(&ExportStarted::CHANGE_LOG_INCOMPLETE),
         Ok(Err(error)) => request.reject(error.to_string()),
         Err(error) => request.reject(error.to_string()),
     }
@@ -194,7 +194,7 @@ async fn stream_export(
     }
 }
 
-/// Keeps an export listed in `Exports`. Dropping it removes the entry, however the export's task
+/// Keeps an export listed in `ActiveExports`. Dropping it removes the entry, however the export's task
 /// ends.
 struct ExportRegistration {
     core: Arc<ReplicaCore>,
@@ -259,15 +259,18 @@ mod tests {
         let identity = Identity::new(ClusterKey::from_bytes([7; 32]), hello);
         let link = Link::new(peers[&1], identity, ExpectedPeer::AnyReplica);
         let connection = link.open_dedicated_connection().await.unwrap();
-        let started = Instant::now();
+        let test_started_at = Instant::now();
         // Start two exports: one unread, and one partly read.
         for should_read in [false, true] {
             let export_started: ExportStarted = loop {
                 let response = send_request(&connection, ExportRequest::Begin).await;
-                if response.kind == Kind::Done {
+                if response.kind == Kind::Success {
                     break response.decode().unwrap();
                 }
-                assert!(started.elapsed() < TIMEOUT, "the group has no leader");
+                assert!(
+                    test_started_at.elapsed() < TIMEOUT,
+                    "the group has no leader"
+                );
                 tokio::time::sleep(POLL_INTERVAL).await;
             };
             if should_read {
@@ -275,7 +278,7 @@ mod tests {
                     send_request(&connection, ExportRequest::Next(export_started.export_id))
                         .await
                         .kind,
-                    Kind::Done
+                    Kind::Success
                 );
             }
         }
@@ -285,7 +288,10 @@ mod tests {
         let tables = server.core.group(1).unwrap().state_machine.tables();
         let has_readers = || matches!(&*tables, Tables::Index(store) if store.has_readers());
         while !server.core.exports.0.lock().is_empty() || has_readers() {
-            assert!(started.elapsed() < TIMEOUT, "the exports did not end");
+            assert!(
+                test_started_at.elapsed() < TIMEOUT,
+                "the exports did not end"
+            );
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         drop(tables);

@@ -19,7 +19,7 @@ use tokio::net::TcpStream;
 use tokio::task::JoinError;
 
 /// Timeout for the whole exchange: request, response and disconnect.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+const JOIN_EXCHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A request from a machine that has authenticated with one of this cluster's join tokens.
 pub struct JoinRequest {
@@ -50,7 +50,7 @@ pub(super) async fn serve_join_request(
         let request = request
             .filter(|frame| frame.kind == Kind::Join)
             .ok_or(ConnectionError::NotAJoinRequest)?;
-        match build_join_payload(core, token_id, request.body.to_vec()).await {
+        match build_join_response(core, token_id, request.body.to_vec()).await {
             Ok(payload) => {
                 tracing::info!(
                     token = format!("{token_id:016x}"),
@@ -82,14 +82,14 @@ pub(super) async fn serve_join_request(
         }
         Ok::<(), ConnectionError>(())
     };
-    tokio::time::timeout(REQUEST_TIMEOUT.scaled(), join_exchange)
+    tokio::time::timeout(JOIN_EXCHANGE_TIMEOUT.scaled(), join_exchange)
         .await
         .map_err(|_| ConnectionError::JoinTimeout)?
 }
 
 /// Failure to build the response to a join request.
 #[derive(Debug, thiserror::Error)]
-enum JoinPayloadError {
+enum JoinResponseError {
     #[error("this replica does not accept join requests: try another replica")]
     Disabled,
     #[error(transparent)]
@@ -100,16 +100,16 @@ enum JoinPayloadError {
     Denied(JoinDenied),
 }
 
-async fn build_join_payload(
+async fn build_join_response(
     core: &ReplicaCore,
     token_id: u64,
     body: Vec<u8>,
-) -> Result<Vec<u8>, JoinPayloadError> {
+) -> Result<Vec<u8>, JoinResponseError> {
     let handler = core
         .join_handler
         .clone()
-        .ok_or(JoinPayloadError::Disabled)?;
-    let (cluster, key) = (core.hello.cluster, core.identity.key.clone());
+        .ok_or(JoinResponseError::Disabled)?;
+    let (cluster, key) = (core.hello.cluster, core.link_identity.key.clone());
     let metadata = Metadata::unconnected_with_scope(
         &MetadataConfig::new(cluster, key, core.replica_addresses()),
         ConfigScope::Full,
@@ -123,5 +123,5 @@ async fn build_join_payload(
         config,
     };
     let handler_task = tokio::task::spawn_blocking(move || handler(&join_request));
-    handler_task.await?.map_err(JoinPayloadError::Denied)
+    handler_task.await?.map_err(JoinResponseError::Denied)
 }

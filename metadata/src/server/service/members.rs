@@ -119,7 +119,7 @@ pub(in crate::server) async fn handle_members_request(peer_request: &Request) {
     }
     let change_future = tokio::time::timeout(
         CHANGE_TIMEOUT.scaled(),
-        apply_change(&peer_request.core, group, members_request),
+        apply_membership_change(&peer_request.core, group, members_request),
     );
     match change_future
         .await
@@ -181,7 +181,7 @@ async fn confirmed_members(group: &Group) -> Result<Option<Members>, ()> {
     Ok((*effective_membership.log_id()).map(to_members))
 }
 
-async fn apply_change(
+async fn apply_membership_change(
     core: &ReplicaCore,
     group: &Group,
     request: MembersRequest,
@@ -208,7 +208,7 @@ async fn apply_change(
             let _guard = lock_membership(core, group).await;
             match membership_log_id(group) {
                 (_, current_index) if current_index == expected_index => {
-                    replace_voters(group, added_voter, BTreeSet::from([removed_id])).await
+                    change_voters_locked(group, added_voter, BTreeSet::from([removed_id])).await
                 }
                 _ => Ok(()),
             }
@@ -240,7 +240,7 @@ async fn validate_new_member(
     id: u64,
     address: &HostPort,
 ) -> Result<Replica, RequestError> {
-    let learner = greet_and_validate(core, id, address).await?;
+    let learner = identify_and_validate_replica(core, id, address).await?;
     if group
         .member(id)
         .is_some_and(|member| member.incarnation != learner.incarnation)
@@ -305,11 +305,11 @@ async fn change_voters(
     removed_ids: BTreeSet<u64>,
 ) -> Result<(), ChangeError> {
     let _guard = lock_membership(core, group).await;
-    replace_voters(group, added_voter, removed_ids).await
+    change_voters_locked(group, added_voter, removed_ids).await
 }
 
 /// Applies a voter change. The caller must hold the membership lock.
-async fn replace_voters(
+async fn change_voters_locked(
     group: &Group,
     added_voter: Option<u64>,
     removed_ids: BTreeSet<u64>,
@@ -346,7 +346,7 @@ async fn remove_learners(group: &Group, mut removed_ids: BTreeSet<u64>) -> Resul
 /// A new replica, and the members that it replaces because their stores were lost.
 struct Replacement {
     replica: Replica,
-    lost_ids: BTreeSet<u64>,
+    lost_member_ids: BTreeSet<u64>,
 }
 
 async fn apply_replacement(
@@ -369,17 +369,17 @@ async fn apply_replacement(
     // If the lost replica was only a learner, its replacement stays a learner, provided that groups
     // may be hosted on a subset of the replicas. After a restore from backup, every group is hosted
     // on all replicas, so every joining replica must become a voter.
-    if !replacement.lost_ids.is_empty()
-        && !replacement.lost_ids.iter().any(is_voter)
-        && has_group_locations(core)
+    if !replacement.lost_member_ids.is_empty()
+        && !replacement.lost_member_ids.iter().any(is_voter)
+        && allows_partial_group_hosting(core)
     {
-        return remove_learners(group, replacement.lost_ids).await;
+        return remove_learners(group, replacement.lost_member_ids).await;
     }
-    change_voters(core, group, Some(id), replacement.lost_ids).await
+    change_voters(core, group, Some(id), replacement.lost_member_ids).await
 }
 
 /// Returns whether groups may be hosted on a subset of the replicas.
-fn has_group_locations(core: &ReplicaCore) -> bool {
+fn allows_partial_group_hosting(core: &ReplicaCore) -> bool {
     core.cluster
         .local_view()
         .is_ok_and(|view| view.locations.is_some())
@@ -452,13 +452,15 @@ enum MemberError {
         "replica {id} is not a member of metadata group 0 according to replica {reporter_id}: if it was \
          removed, stop it"
     )]
-    NotInClusterGroup { id: u64, reporter_id: u64 },
+    NotMemberOfGroupZero { id: u64, reporter_id: u64 },
     #[error(
         "replica {0} is not a member, and no member has its address: add it with `tenfour admin \
          replica`"
     )]
     UnknownAddress(u64),
-    #[error("replica {0} has left the cluster: to let it rejoin, rename its data directory so that it starts empty")]
+    #[error(
+        "replica {0} has left the cluster: to let it rejoin, rename its data directory so that it starts empty"
+    )]
     Removed(u64),
     #[error("found replica {actual_id} at {address}, expected replica {id}")]
     WrongReplica {
@@ -493,17 +495,17 @@ async fn find_replacement(
     group: &Group,
     id: u64,
 ) -> Result<Option<Replacement>, MemberError> {
-    let responses = greet_members(core, group, id).await;
+    let responses = find_addresses_used_by_replica(core, group, id).await;
     let is_object_metadata_group = group.id != MetaGroupId(0);
-    let admitted_incarnation = core.member(id).map(|member| member.incarnation);
-    if is_object_metadata_group && admitted_incarnation.is_none() {
-        return Err(MemberError::NotInClusterGroup {
+    let incarnation_in_group_zero = core.member(id).map(|member| member.incarnation);
+    if is_object_metadata_group && incarnation_in_group_zero.is_none() {
+        return Err(MemberError::NotMemberOfGroupZero {
             id,
             reporter_id: core.id,
         });
     }
     let is_admitted = |response: &GreetedPeer| {
-        admitted_incarnation.is_none_or(|incarnation| incarnation == response.incarnation)
+        incarnation_in_group_zero.is_none_or(|incarnation| incarnation == response.incarnation)
     };
     let responses_at_other_members_addresses =
         || responses.iter().filter(|(member_id, ..)| *member_id != id);
@@ -515,7 +517,7 @@ async fn find_replacement(
             .find(|(member_id, _, response)| *member_id == id && is_admitted(response));
         return if responses_at_other_members_addresses().next().is_some() {
             Err(MemberError::IdInUse(id))
-        } else if (is_object_metadata_group && has_group_locations(core))
+        } else if (is_object_metadata_group && allows_partial_group_hosting(core))
             || current_voter_sets(group)
                 .iter()
                 .any(|voters| voters.contains(&id))
@@ -528,7 +530,7 @@ async fn find_replacement(
         {
             Ok(Some(Replacement {
                 replica: replica.clone(),
-                lost_ids: BTreeSet::new(),
+                lost_member_ids: BTreeSet::new(),
             }))
         } else {
             Err(MemberError::UnknownAddress(id))
@@ -539,7 +541,7 @@ async fn find_replacement(
         .members
         .iter()
         .any(|(member_id, _)| *member_id == id);
-    if admitted_incarnation.is_none() && already_lists_itself_as_member {
+    if incarnation_in_group_zero.is_none() && already_lists_itself_as_member {
         return Err(MemberError::Removed(id));
     }
     let replica = Replica {
@@ -551,12 +553,15 @@ async fn find_replacement(
     let lost_ids = matching_responses
         .map(|(member_id, ..)| *member_id)
         .collect();
-    Ok(Some(Replacement { replica, lost_ids }))
+    Ok(Some(Replacement {
+        replica,
+        lost_member_ids: lost_ids,
+    }))
 }
 
 /// Asks the process at each member's address to identify itself, and returns the members whose
 /// address is now used by replica `id`. Also tries the address that group 0 has recorded for `id`.
-async fn greet_members(
+async fn find_addresses_used_by_replica(
     core: &ReplicaCore,
     group: &Group,
     id: u64,
@@ -575,20 +580,21 @@ async fn greet_members(
     members.extend(core.member(id).map(|replica| (id, replica)));
     members.remove(&core.id);
     let greetings = members.into_iter().map(|(member_id, replica)| async move {
-        let response = greeting::greet(&core.identity, &replica.address.parse().ok()?)
-            .await
-            .ok()?;
+        let response =
+            greeting::fetch_greeting(&core.link_identity, &replica.address.parse().ok()?)
+                .await
+                .ok()?;
         (response.id == id).then_some((member_id, replica, response))
     });
     join_all(greetings).await.into_iter().flatten().collect()
 }
 
-async fn greet_and_validate(
+async fn identify_and_validate_replica(
     core: &ReplicaCore,
     id: u64,
     address: &HostPort,
 ) -> Result<Replica, MemberError> {
-    let response = greeting::greet(&core.identity, address).await?;
+    let response = greeting::fetch_greeting(&core.link_identity, address).await?;
     if response.id != id {
         return Err(MemberError::WrongReplica {
             id,
@@ -630,26 +636,30 @@ mod tests {
     #[test]
     fn interrupted_replacement_is_rolled_back_or_resumed() {
         let id_set = |ids: &[u64]| ids.iter().copied().collect::<BTreeSet<_>>();
-        let replacement_config = [id_set(&[1, 2, 3]), id_set(&[1, 2, 4])];
+        let joint_config_replacing_3_with_4 = [id_set(&[1, 2, 3]), id_set(&[1, 2, 4])];
         assert_eq!(
-            voters_after_change(&replacement_config, None, &id_set(&[4])),
+            voters_after_change(&joint_config_replacing_3_with_4, None, &id_set(&[4])),
             id_set(&[1, 2, 3])
         );
         assert_eq!(
-            voters_after_change(&replacement_config, None, &id_set(&[3])),
+            voters_after_change(&joint_config_replacing_3_with_4, None, &id_set(&[3])),
             id_set(&[1, 2, 4])
         );
         assert_eq!(
-            voters_after_change(&replacement_config, Some(5), &id_set(&[4])),
+            voters_after_change(&joint_config_replacing_3_with_4, Some(5), &id_set(&[4])),
             id_set(&[1, 2, 5])
         );
-        let removal_config = [id_set(&[1, 2, 3, 4]), id_set(&[1, 2, 3])];
+        let joint_config_removing_4 = [id_set(&[1, 2, 3, 4]), id_set(&[1, 2, 3])];
         assert_eq!(
-            voters_after_change(&removal_config, None, &id_set(&[3])),
+            voters_after_change(&joint_config_removing_4, None, &id_set(&[3])),
             id_set(&[1, 2])
         );
         assert_eq!(
-            voters_after_change(&replacement_config[..1], Some(4), &id_set(&[3])),
+            voters_after_change(
+                &joint_config_replacing_3_with_4[..1],
+                Some(4),
+                &id_set(&[3])
+            ),
             id_set(&[1, 2, 4])
         );
     }
@@ -678,7 +688,7 @@ mod tests {
             .unwrap();
             let error = find_replacement(core, group, 3).await.err().unwrap();
             assert!(
-                matches!(error, MemberError::NotInClusterGroup { id: 3, .. }),
+                matches!(error, MemberError::NotMemberOfGroupZero { id: 3, .. }),
                 "{error}"
             );
 
@@ -686,7 +696,7 @@ mod tests {
                 id: 3,
                 address: peers[&3],
             };
-            while apply_change(core, core.cluster_group(), add_request.clone())
+            while apply_membership_change(core, core.cluster_group(), add_request.clone())
                 .await
                 .is_err()
             {
@@ -698,14 +708,17 @@ mod tests {
                     Err(_) => sleep(POLL_INTERVAL).await,
                 }
             };
-            assert_eq!(wait_for_replacement().await.lost_ids, BTreeSet::from([2]));
+            assert_eq!(
+                wait_for_replacement().await.lost_member_ids,
+                BTreeSet::from([2])
+            );
             // The replacement is still accepted if an operator has already removed the lost member.
             change_voters(core, group, None, BTreeSet::from([2]))
                 .await
                 .unwrap();
             let replacement = wait_for_replacement().await;
             assert_eq!(
-                (Some(replacement.replica), replacement.lost_ids),
+                (Some(replacement.replica), replacement.lost_member_ids),
                 (core.member(3), BTreeSet::new())
             );
         };
@@ -725,7 +738,7 @@ mod tests {
         );
         let server_3 = start(3, &peers, dir.path()).await;
         let core = &server_1.core;
-        let (cluster, key) = (core.hello.cluster, core.identity.key.clone());
+        let (cluster, key) = (core.hello.cluster, core.link_identity.key.clone());
         let config = MetadataConfig::new(cluster, key, peers.values().copied().collect());
         // `metadata` caches its list of groups before the split, so it does not know the new group.
         let (metadata, other_client) = (

@@ -31,7 +31,7 @@ use tenfour_metadata_client::api::{
 };
 use tenfour_metadata_client::client::status::{GroupStatus, ReplicaStatus};
 use tenfour_metadata_client::net::{
-    ConnectionKeys, Frame, FrameReader, Hello, JoinToken, Kind, METRICS_REQUEST, Outbox, Role,
+    ConnectionKeys, Frame, FrameReader, Hello, JoinToken, Kind, METRICS_REQUEST_BODY, Outbox, Role,
 };
 use tenfour_placement::NodeState;
 use tenfour_rdma::{
@@ -78,7 +78,7 @@ pub(super) async fn listen(core: Arc<ReplicaCore>, listener: TcpListener) {
                     if let Err(error) = serve_connection(&core, stream, peer, &permits).await
                         && let Some(suppressed_count) = log_limiter
                             .lock()
-                            .admit(&format!("{}: {error}", peer_address.ip()), Instant::now())
+                            .should_log(&format!("{}: {error}", peer_address.ip()), Instant::now())
                     {
                         tracing::info!(
                             from = %peer_address,
@@ -100,23 +100,23 @@ pub(super) async fn listen(core: Arc<ReplicaCore>, listener: TcpListener) {
 async fn serve_connection(
     core: &Arc<ReplicaCore>,
     mut stream: TcpStream,
-    peer: UnauthenticatedPeer,
+    unauthenticated_peer: UnauthenticatedPeer,
     connection_permits: &Semaphore,
 ) -> Result<(), ConnectionError> {
     prepare_stream(&stream)?;
-    let encryption = core.identity.encryption;
+    let encryption = core.link_identity.encryption;
     let local_hello = core
         .hello
         .with_encryption(EncryptionOffer::for_stream(&stream, encryption)?);
     let encoded_hello = local_hello.to_bytes();
-    let key = &core.identity.key;
+    let key = &core.link_identity.key;
     let key_for_hello = |hello: &[u8]| match JoinToken::id_from_hello(hello) {
         Some(token_id) => JoinToken::new(key, token_id).key(),
         None => key.clone(),
     };
     let handshake_future =
         handshake::accept_session_with(&mut stream, key_for_hello, &encoded_hello);
-    let handshake_result = peer
+    let handshake_result = unauthenticated_peer
         .unless_evicted(tokio::time::timeout(
             HANDSHAKE_TIMEOUT.scaled(),
             handshake_future,
@@ -125,7 +125,7 @@ async fn serve_connection(
     let session = handshake_result
         .ok_or(ConnectionError::Evicted)?
         .map_err(|_| ConnectionError::HandshakeTimeout)?;
-    drop(peer);
+    drop(unauthenticated_peer);
     let _permit = connection_permits
         .try_acquire()
         .map_err(|_| ConnectionError::TooManyConnections)?;
@@ -147,7 +147,7 @@ async fn serve_connection(
     let mut connection = Connection {
         core: Arc::clone(core),
         role,
-        max_feature_level,
+        peer_max_feature_level: max_feature_level,
         outbox: Arc::clone(&outbox),
         tasks,
     };
@@ -178,7 +178,7 @@ fn connection_role(core: &ReplicaCore, peer_hello: &Hello) -> Role {
 struct Connection {
     core: Arc<ReplicaCore>,
     role: Role,
-    max_feature_level: Level,
+    peer_max_feature_level: Level,
     outbox: Arc<Outbox>,
     tasks: JoinSet<()>,
 }
@@ -203,7 +203,7 @@ impl Connection {
             .core
             .cluster
             .feature_levels
-            .rejection_reason(self.max_feature_level)
+            .rejection_reason(self.peer_max_feature_level)
         {
             return self.reject(id, group, &reason);
         }
@@ -243,7 +243,7 @@ impl Connection {
                 Some(leader_vote) => {
                     let is_following = raft_group.follows(leader_vote);
                     self.outbox
-                        .enqueue(|out| Frame::write(out, id, Kind::Done, group, &is_following));
+                        .enqueue(|out| Frame::write(out, id, Kind::Success, group, &is_following));
                     self.outbox.try_flush();
                 }
                 None => self.reject(id, group, "failed to decode the vote"),
@@ -275,7 +275,7 @@ impl Connection {
                 });
             }
             Kind::Heartbeat if group == 0 => match frame.decode_extensible::<Heartbeat>() {
-                Some(heartbeat) => self.handle_heartbeat(id, heartbeat),
+                Some(heartbeat) => self.handle_node_heartbeat(id, heartbeat),
                 None => self.reject(id, group, "failed to decode the heartbeat"),
             },
             Kind::Watch if group == 0 => {
@@ -304,7 +304,7 @@ impl Connection {
             let reply_to = ReadReplyTo {
                 outbox: Arc::clone(&self.outbox),
                 id: frame.id,
-                max_feature_level: self.max_feature_level,
+                max_feature_level: self.peer_max_feature_level,
             };
             group.read(query, reply_to);
         }
@@ -317,7 +317,7 @@ impl Connection {
             Some(heartbeats) => {
                 let fallback_groups = self.core.links.on_heartbeats(peer_id, &heartbeats);
                 self.outbox.enqueue(|out| {
-                    Frame::write(out, frame.id, Kind::Done, frame.group, &fallback_groups)
+                    Frame::write(out, frame.id, Kind::Success, frame.group, &fallback_groups)
                 });
                 self.outbox.schedule_flush();
             }
@@ -329,9 +329,9 @@ impl Connection {
         }
     }
 
-    fn reject(&self, id: u64, group: u16, reason: &str) {
+    fn reject(&self, request_id: u64, group: u16, reason: &str) {
         self.outbox
-            .enqueue(|out| RequestError::Rejected(reason.to_owned()).write(out, id, group));
+            .enqueue(|out| RequestError::Rejected(reason.to_owned()).write(out, request_id, group));
         self.outbox.schedule_flush();
     }
 
@@ -348,7 +348,7 @@ impl Connection {
         self.tasks.spawn(handler(request));
     }
 
-    fn handle_heartbeat(&self, id: u64, heartbeat: Heartbeat) {
+    fn handle_node_heartbeat(&self, request_id: u64, heartbeat: Heartbeat) {
         let is_leader = self.core.is_leader(0);
         if is_leader {
             let Heartbeat {
@@ -372,7 +372,7 @@ impl Connection {
             } else {
                 Some(now)
             };
-            let clock = Some((clock_ms, now));
+            let node_clock_sample = Some((clock_ms, now));
             let last_heartbeat = LastHeartbeat {
                 received_at: now,
                 last_serving_at,
@@ -383,14 +383,14 @@ impl Connection {
                 disks,
                 offline_disks,
                 metrics,
-                clock,
+                clock_reading: node_clock_sample,
             };
             heartbeats.insert(node, last_heartbeat);
             drop(heartbeats);
             self.core
                 .cluster
                 .feature_levels
-                .set_node_level(node, self.max_feature_level);
+                .set_node_level(node, self.peer_max_feature_level);
         }
         if is_leader && self.core.cluster_group().has_quorum() {
             let versions = *self.core.cluster.subscribe_versions().borrow();
@@ -401,10 +401,10 @@ impl Connection {
             self.outbox.enqueue(|out| {
                 Frame::write(
                     out,
-                    id,
-                    Kind::Done,
+                    request_id,
+                    Kind::Success,
                     0,
-                    &AtLevel(self.max_feature_level, &response),
+                    &AtLevel(self.peer_max_feature_level, &response),
                 )
             });
         } else {
@@ -412,7 +412,7 @@ impl Connection {
             // heartbeat. It does not know its successor either. Return an error, so that the
             // storage node finds the new leader before the new leader marks the node down.
             let error = RequestError::NotLeader(self.core.leader_of(0).filter(|_| !is_leader));
-            self.outbox.enqueue(|out| error.write(out, id, 0));
+            self.outbox.enqueue(|out| error.write(out, request_id, 0));
         }
         self.outbox.schedule_flush();
     }
@@ -427,7 +427,7 @@ async fn handle_cluster_command(request: &Request) {
         .map(|envelope| envelope.command);
     if command
         .as_ref()
-        .is_some_and(|command| quota::would_exceed_limit(&request.core, command))
+        .is_some_and(|command| quota::would_exceed_config_size_limit(&request.core, command))
     {
         let is_bucket_change = matches!(command, Some(ClusterCommand::ChangeBucket { .. }));
         let error = if is_bucket_change {
@@ -437,7 +437,7 @@ async fn handle_cluster_command(request: &Request) {
         };
         return request.respond(&ClusterReply::Err(error));
     }
-    let returning_node = match command {
+    let node_coming_up = match command {
         Some(
             ClusterCommand::RegisterNode { node, .. }
             | ClusterCommand::SetNodeState {
@@ -450,15 +450,15 @@ async fn handle_cluster_command(request: &Request) {
     // Reset the node's heartbeat timer before the commit, so that the failure detector cannot mark
     // the node down right after the commit. Reset the timer again afterwards, since the commit may
     // be slow.
-    reset_heartbeat_timer(&request.core, returning_node);
+    reset_heartbeat_timer(&request.core, node_coming_up);
     match request
         .core
         .cluster_group()
-        .commit_local(request.frame.body.clone())
+        .commit_and_wait(request.frame.body.clone())
         .await
     {
         Ok(CommandReply::Cluster(reply, fence_number)) => {
-            reset_heartbeat_timer(&request.core, returning_node);
+            reset_heartbeat_timer(&request.core, node_coming_up);
             let mut versions_receiver = request.core.cluster.subscribe_versions();
             let fence_wait = versions_receiver.wait_for(|versions| {
                 fence_number == 0 || versions.last_completed_fence >= fence_number
@@ -492,7 +492,7 @@ fn reset_heartbeat_timer(core: &ReplicaCore, node: Option<NodeId>) {
             disks: Vec::new(),
             offline_disks: Vec::new(),
             metrics: Vec::new(),
-            clock: None,
+            clock_reading: None,
         };
         let last_heartbeat = heartbeats.entry(node).or_insert_with(empty_heartbeat);
         (last_heartbeat.received_at, last_heartbeat.last_serving_at) = (now, Some(now));
@@ -536,14 +536,14 @@ async fn handle_digest(request: &Request) {
 /// Responds to a status request, depending on its body:
 ///
 /// - Empty: the status.
-/// - `METRICS_REQUEST`: the metrics.
+/// - `METRICS_REQUEST_BODY`: the metrics.
 /// - Anything else: the status, and how long each group's full memtables have waited for a flush.
 fn handle_status(request: &Request) {
     let status = replica_status(&request.core);
     if request.frame.body.is_empty() {
         return request.respond(&status);
     }
-    if request.frame.decode::<u8>() == Some(METRICS_REQUEST) {
+    if request.frame.decode::<u8>() == Some(METRICS_REQUEST_BODY) {
         return request.respond(&(status.replica, replica_metrics(&request.core)));
     }
     let (now, groups) = (Instant::now(), &request.core.groups);

@@ -134,7 +134,7 @@ pub(in crate::server) async fn serve_peer_request(peer_request: &Request) {
             );
         }
         Kind::Append => match peer_request.frame.decode::<AppendEntriesRequest<_>>() {
-            Some(request) => match group.append(request).await {
+            Some(request) => match group.handle_append_entries(request).await {
                 Ok(response) => peer_request.respond(&response),
                 Err(error) => peer_request.reject(error.to_string()),
             },
@@ -195,10 +195,10 @@ async fn handle_snapshot_request(request: &Request) -> io::Result<()> {
         }
         Kind::SnapshotChunk => {
             let body = request.frame.body.clone();
-            let (session, _) = body
+            let (session_id_bytes, _) = body
                 .split_first_chunk::<8>()
                 .ok_or_else(unknown_transfer_error)?;
-            let session_id = u64::from_le_bytes(*session);
+            let session_id = u64::from_le_bytes(*session_id_bytes);
             let append_task = tokio::task::spawn_blocking(move || {
                 // Take the snapshot out of its slot, so that an error drops it. After a partial
                 // write, the snapshot can be neither resumed nor installed.
@@ -307,7 +307,7 @@ mod tests {
         let peers: BTreeMap<u64, SocketAddr> = (1..=3).map(|id| (id, free_address())).collect();
         let start_futures = (1..=3).map(|id| start(id, &peers, dir.path()));
         let servers = futures::future::join_all(start_futures).await;
-        let wait_for_long_silence = async {
+        let wait_for_idle_follower = async {
             loop {
                 for server in &servers {
                     let group = server.core.group(1).unwrap();
@@ -329,7 +329,7 @@ mod tests {
                 sleep(POLL_INTERVAL).await;
             }
         };
-        timeout(TIMEOUT, wait_for_long_silence).await.unwrap();
+        timeout(TIMEOUT, wait_for_idle_follower).await.unwrap();
         let leaders = servers.iter().filter(|server| server.core.is_leader(1));
         assert!(
             leaders
@@ -341,7 +341,8 @@ mod tests {
 
     /// The test blocks every replica's Raft core, to simulate a slow log flush.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn leadership_check_bypasses_blocked_cores_and_fails_after_new_vote() {
+    async fn leadership_check_works_with_blocked_raft_cores_and_fails_once_followers_vote_for_another()
+     {
         let dir = tempfile::tempdir().unwrap();
         let peers: BTreeMap<u64, SocketAddr> = (1..=3).map(|id| (id, free_address())).collect();
         let start_futures = (1..=3).map(|id| start(id, &peers, dir.path()));
@@ -412,7 +413,8 @@ mod tests {
                 vote: Vote::new(1, 1),
                 meta: SnapshotMeta::default(),
             };
-            let stream = SnapshotStream::incoming(&dir.path().join("incoming")).unwrap();
+            let stream =
+                SnapshotStream::create_incoming_file(&dir.path().join("incoming")).unwrap();
             let reservation = snapshots.new_reservation();
             *slot.lock().await = Some(IncomingSnapshot {
                 session: 1,
@@ -454,7 +456,7 @@ mod tests {
             &postcard::to_stdvec(&header).unwrap(),
         )
         .await;
-        if response.kind != Kind::Done {
+        if response.kind != Kind::Success {
             return Err(response.kind);
         }
         let mut chunk = response.decode::<u64>().unwrap().to_le_bytes().to_vec();
@@ -496,7 +498,7 @@ mod tests {
         );
         drop(other_reservation);
         snapshots.disk_full_at.lock().clear();
-        assert_eq!(send_first_chunk(&connection).await, Ok(Kind::Done));
+        assert_eq!(send_first_chunk(&connection).await, Ok(Kind::Success));
         server.shutdown().await;
     }
 }

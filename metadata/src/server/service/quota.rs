@@ -16,7 +16,10 @@ use tenfour_types::limits::CONFIG_BYTES_MAX;
 const FIXED_FIELDS_BYTES: usize = 24;
 
 /// Returns whether `command` would make the configuration exceed the limit.
-pub(in crate::server) fn would_exceed_limit(core: &ReplicaCore, command: &ClusterCommand) -> bool {
+pub(in crate::server) fn would_exceed_config_size_limit(
+    core: &ReplicaCore,
+    command: &ClusterCommand,
+) -> bool {
     let may_grow_config = matches!(
         command,
         ClusterCommand::CreateBucket { .. }
@@ -93,16 +96,16 @@ fn fits_within_limit(config: &Config, command: &ClusterCommand) -> bool {
     let users = config.users.values().chain(new_user);
     // Assume that every bucket is owned by the user with the longest access key, since any user may
     // inherit a bucket when its owner is removed.
-    let owner_bytes = users
+    let max_owner_key_bytes = users
         .clone()
         .map(|user| user.access_key.len())
         .max()
         .unwrap_or(0);
     let bucket_names = config.buckets.keys().chain(new_bucket);
     let total_bucket_bytes: usize = bucket_names
-        .map(|name| 2 * name.as_str().len() + owner_bytes + FIXED_FIELDS_BYTES)
+        .map(|name| 2 * name.as_str().len() + max_owner_key_bytes + FIXED_FIELDS_BYTES)
         .sum();
-    let settings_bytes: usize = config
+    let total_settings_bytes: usize = config
         .settings
         .values()
         .map(|settings| settings_bytes(settings))
@@ -112,7 +115,7 @@ fn fits_within_limit(config: &Config, command: &ClusterCommand) -> bool {
         .map(|(name, text)| name.len() + text.len() + 8)
         .sum();
     let total_bytes = total_bucket_bytes
-        + settings_bytes
+        + total_settings_bytes
         + identity_bytes
         + added_bytes
         + users.map(user_bytes).sum::<usize>();
@@ -191,10 +194,10 @@ mod tests {
     }
 
     #[test]
-    fn full_config_fits_a_message_and_stays_modifiable() {
-        let new_owner = "h".repeat(ACCESS_KEY_BYTES_MAX);
+    fn config_at_size_limit_fits_in_a_message_and_allows_non_growing_commands() {
+        let longest_access_key = "h".repeat(ACCESS_KEY_BYTES_MAX);
         let mut config = Config::default();
-        for initial_user in [user("a", "short"), user(&new_owner, "long")] {
+        for initial_user in [user("a", "short"), user(&longest_access_key, "long")] {
             config
                 .users
                 .insert(initial_user.access_key.clone(), initial_user);
@@ -208,7 +211,7 @@ mod tests {
             let (id, name, owner) = (
                 BucketId(bucket_count),
                 bucket_name(bucket_count),
-                new_owner.clone(),
+                longest_access_key.clone(),
             );
             let bucket = Bucket {
                 id,
@@ -249,7 +252,7 @@ mod tests {
         ));
     }
     #[test]
-    fn full_config_allows_revoking_but_not_granting_permissions() {
+    fn config_at_size_limit_allows_shrinking_but_not_growing_identity_documents() {
         let large_document = |name: &str| (name.to_owned(), Some("x".repeat(CONFIG_BYTES_MAX / 2)));
         let documents = [large_document("user/a"), large_document("user/b")]
             .into_iter()

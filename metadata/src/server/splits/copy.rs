@@ -9,7 +9,7 @@ use super::FREE_BYTES_MIN;
 use super::factory::{GroupFactory, remove_dir_if_exists};
 use crate::raft::{StateMachine, Tables, last_applied_id, tables_dir};
 use crate::raft_types::{LogId, SnapshotStream};
-use crate::state::{group_of_tables, split_log_index, split_off};
+use crate::state::{convert_to_child_tables, group_of_tables, split_log_index};
 use crate::store::{Database, StoreError};
 use crate::table::{Overlay, TableError};
 use std::io::{self, Read};
@@ -61,10 +61,10 @@ pub(super) enum ReplayProgress {
     /// Entries remain to be replayed. Some may not have been written to the local log yet.
     Behind,
     /// The copy has every entry up to the split entry.
-    SplitReached,
+    ReachedSplitEntry,
 }
 
-pub(super) struct GroupCopy {
+pub(super) struct SplitCopy {
     pub(super) parent: MetaGroupId,
     pub(super) child: MetaGroupId,
     tables: Tables,
@@ -76,7 +76,7 @@ pub(super) struct GroupCopy {
     bytes_since_checkpoint: u64,
 }
 
-impl GroupCopy {
+impl SplitCopy {
     /// Reopens a copy left in the data directory, if there is a usable one.
     pub(super) fn resume(
         factory: &GroupFactory,
@@ -103,7 +103,7 @@ impl GroupCopy {
             load_result => load_result?,
         };
         let is_expected_group = group == parent || group == child;
-        let to_copy = |last_applied: LogId| Self {
+        let build_copy = |last_applied: LogId| Self {
             parent,
             child,
             tables,
@@ -111,7 +111,7 @@ impl GroupCopy {
             durable_index: 0,
             bytes_since_checkpoint: 0,
         };
-        Ok(last_applied.filter(|_| is_expected_group).map(to_copy))
+        Ok(last_applied.filter(|_| is_expected_group).map(build_copy))
     }
 
     /// Copies the parent's current state. Fails early if `stop_flag` is set.
@@ -136,7 +136,7 @@ impl GroupCopy {
         let database = Arc::clone(&factory.database);
         tables.install(&mut ThrottledReader {
             snapshot,
-            stop: stop_flag,
+            should_stop: stop_flag,
             database,
             last_pause_ended_at: Instant::now(),
             bytes_since_pause: 0,
@@ -161,7 +161,7 @@ impl GroupCopy {
     ) -> Result<ReplayProgress, CopyError> {
         let started = Instant::now();
         loop {
-            let (target_index, is_split_applied) =
+            let (replay_until_index, is_split_applied) =
                 parent_state_machine.read(|table, applied_index| {
                     let split_index = split_log_index(table, self.child)?;
                     Ok((split_index.unwrap_or(applied_index), split_index.is_some()))
@@ -169,12 +169,12 @@ impl GroupCopy {
             // The copy is already past the split entry. This happens if the copy was made after the
             // parent applied that entry, but before this replica learned from group 0 that the keys
             // were divided. Such a copy may already lack rows that belong to the child.
-            if is_split_applied && self.applied_index > target_index {
+            if is_split_applied && self.applied_index > replay_until_index {
                 return Err(CopyError::LogGap);
             }
-            if self.applied_index >= target_index {
+            if self.applied_index >= replay_until_index {
                 return Ok(if is_split_applied {
-                    ReplayProgress::SplitReached
+                    ReplayProgress::ReachedSplitEntry
                 } else {
                     ReplayProgress::CaughtUp
                 });
@@ -183,7 +183,7 @@ impl GroupCopy {
                 return Ok(ReplayProgress::Behind);
             }
             let next_index = self.applied_index + 1;
-            let end_index = (target_index + 1).min(next_index + BATCH_ENTRIES);
+            let end_index = (replay_until_index + 1).min(next_index + BATCH_ENTRIES);
             let entries = database.read_entries(self.parent.0, next_index, end_index)?;
             // Check for a purge only after reading. If the parent installed a snapshot during the
             // read, the entries just read may be uncommitted leftovers of the log that the snapshot
@@ -229,7 +229,7 @@ impl GroupCopy {
     pub(super) fn split_off(self) -> Result<Tables, CopyError> {
         let changes = self.tables.read(|table| {
             let mut overlay = Overlay::new(table);
-            split_off(&mut overlay, self.child)?;
+            convert_to_child_tables(&mut overlay, self.child)?;
             Ok(overlay.into_changes())
         })?;
         self.tables.commit(changes)?;
@@ -258,7 +258,7 @@ fn dir_size(dir: &Path) -> u64 {
 /// A rate-limited snapshot reader that fails on cancellation or when the disk fills up.
 struct ThrottledReader {
     snapshot: Box<dyn Read + Send>,
-    stop: Arc<AtomicBool>,
+    should_stop: Arc<AtomicBool>,
     database: Arc<Database>,
     last_pause_ended_at: Instant,
     bytes_since_pause: u64,
@@ -266,7 +266,7 @@ struct ThrottledReader {
 
 impl Read for ThrottledReader {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        if self.stop.load(Ordering::Relaxed) {
+        if self.should_stop.load(Ordering::Relaxed) {
             return Err(io::Error::other(
                 "copying the metadata group for a split was cancelled",
             ));
@@ -304,7 +304,7 @@ mod tests {
         let state_machine = StateMachine::open(parent, open_tables(parent), dir.path()).unwrap();
         // One byte short of the checkpoint threshold.
         let bytes_since_checkpoint = CHECKPOINT_BYTES - 1;
-        let mut copy = GroupCopy {
+        let mut copy = SplitCopy {
             parent,
             child,
             tables: open_tables(child),

@@ -33,14 +33,14 @@ pub(in crate::server) enum GroupFactoryError {
 
 /// Settings and resources shared by all groups of a replica.
 pub(in crate::server) struct GroupFactory {
-    pub(in crate::server) replica: u64,
+    pub(in crate::server) replica_id: u64,
     pub(in crate::server) timing: RaftTiming,
     pub(in crate::server) log_retained_entries: u64,
     pub(in crate::server) log_archive_bytes: u64,
     pub(in crate::server) links: Arc<PeerLinks>,
     pub(in crate::server) cluster_query_handler: ClusterQueryHandler,
     pub(in crate::server) database: Arc<Database>,
-    pub(in crate::server) writer: Writer,
+    pub(in crate::server) log_writer: Writer,
     /// The replica's data directory.
     pub(in crate::server) dir: PathBuf,
 }
@@ -54,7 +54,7 @@ impl GroupFactory {
     ) -> Result<Group, GroupFactoryError> {
         let config = GroupConfig {
             group,
-            replica: self.replica,
+            local_replica_id: self.replica_id,
             timing: self.timing,
             log_retained_entries: self.log_retained_entries,
             log_archive_bytes: self.log_archive_bytes,
@@ -106,12 +106,12 @@ impl GroupFactory {
     /// Creates an empty log store. If this replica hosted the group before, its previous Raft vote
     /// is preserved.
     fn new_log(&self, group: MetaGroupId) -> Result<LogStore, StoreError> {
-        let retained_log = self.database.load_departed(group.0)?;
+        let retained_log_state = self.database.load_departed(group.0)?;
         Ok(LogStore::new(
             group.0,
             Arc::clone(&self.database),
-            self.writer.clone(),
-            retained_log,
+            self.log_writer.clone(),
+            retained_log_state,
         ))
     }
 
@@ -133,11 +133,16 @@ impl GroupFactory {
                 is_cleaned_up: true,
             },
         );
-        self.writer.leave(group.0, pending_departure).await?;
+        self.log_writer
+            .record_departure(group.0, pending_departure)
+            .await?;
         let dir = tables_dir(&self.dir, group.0);
         let removal_result = tokio::task::spawn_blocking(move || remove_dir_if_exists(&dir)).await;
         removal_result??;
-        Ok(self.writer.leave(group.0, completed_departure).await?)
+        Ok(self
+            .log_writer
+            .record_departure(group.0, completed_departure)
+            .await?)
     }
 
     /// Returns the log index at which this replica stopped being a member of `group`, or 0 if it
@@ -146,8 +151,8 @@ impl GroupFactory {
         &self,
         group: MetaGroupId,
     ) -> Result<u64, GroupFactoryError> {
-        let retained_log = self.database.load_departed(group.0)?;
-        Ok(retained_log
+        let retained_log_state = self.database.load_departed(group.0)?;
+        Ok(retained_log_state
             .departure
             .map_or(0, |departure| departure.left_at_index))
     }

@@ -1,7 +1,7 @@
 //! The split work that every replica performs, whether or not it leads: maintaining a copy of the
 //! parent group, and starting the child group.
 
-use super::copy::{CopyError, GroupCopy, ReplayProgress};
+use super::copy::{CopyError, ReplayProgress, SplitCopy};
 use super::factory::{GroupFactory, GroupFactoryError, remove_dir_if_exists};
 use super::{FREE_BYTES_MIN, LogRequirement};
 use crate::raft::tables_dir;
@@ -31,7 +31,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 pub(in crate::server) async fn run(core: Arc<ReplicaCore>, factory: Arc<GroupFactory>) {
     let config = MetadataConfig {
         cluster: core.hello.cluster,
-        cluster_key: core.identity.key.clone(),
+        cluster_key: core.link_identity.key.clone(),
         peers: core.peers.values().cloned().collect(),
         timeout: REPORT_TIMEOUT,
     };
@@ -48,11 +48,11 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>, factory: Arc<GroupFac
     let mut log_limiter = LogLimiter::default();
     loop {
         tokio::time::sleep(POLL_INTERVAL.scaled()).await;
-        let result = split_worker.step().await;
+        let result = split_worker.advance_splits().await;
         split_worker.update_log_pin();
         let Err(error) = result else { continue };
         let reason = error.to_string();
-        if let Some(suppressed_count) = log_limiter.admit(&reason, Instant::now()) {
+        if let Some(suppressed_count) = log_limiter.should_log(&reason, Instant::now()) {
             tracing::warn!(
                 reason,
                 suppressed = suppressed_count,
@@ -84,7 +84,7 @@ struct SplitWorker {
     core: Arc<ReplicaCore>,
     factory: Arc<GroupFactory>,
     metadata: Metadata,
-    copy: Option<GroupCopy>,
+    copy: Option<SplitCopy>,
     /// Whether the last attempt to create a copy failed, for example because the disk is full.
     last_copy_failed: bool,
     /// Whether all copies left on disk by aborted splits or moved groups have been removed.
@@ -107,20 +107,20 @@ impl Drop for StopOnDrop {
 }
 
 impl SplitWorker {
-    async fn step(&mut self) -> Result<(), SplitError> {
+    async fn advance_splits(&mut self) -> Result<(), SplitError> {
         let view = self.core.cluster.local_view()?;
         view.overview
             .index_groups
             .iter()
             .for_each(|group| self.spawn_fence_driver(*group));
-        let is_missing = |group: &&MetaGroupId| {
-            self.core.is_created_by_split(&view, **group) && self.core.group(group.0).is_none()
+        let needs_local_start = |group: &&MetaGroupId| {
+            self.core.will_be_created_by_split(&view, **group) && self.core.group(group.0).is_none()
         };
         let missing_groups: Vec<MetaGroupId> = view
             .overview
             .index_groups
             .iter()
-            .filter(is_missing)
+            .filter(needs_local_start)
             .copied()
             .collect();
         for group in missing_groups {
@@ -128,7 +128,7 @@ impl SplitWorker {
         }
         match &view.splits.current {
             Some(split) if split.phase == SplitPhase::Copying => self.maintain_copy(split).await,
-            _ => self.drop_unneeded_copy(&view).await,
+            _ => self.remove_unneeded_copies(&view).await,
         }
     }
 
@@ -168,7 +168,7 @@ impl SplitWorker {
         };
         // A group without a parent was created at bootstrap. If this replica lacks such a group, it
         // fetches the whole group from other replicas.
-        let parent = view.config.grouping.parents.get(&child).copied();
+        let parent = view.config.split_history.parents.get(&child).copied();
         match parent {
             Some(parent) => self.resume_copy(parent, child).await?,
             None => self.copy = None,
@@ -176,7 +176,7 @@ impl SplitWorker {
         let group = match self.replay().await {
             // The local parent or its copy has not reached the split entry yet.
             Ok(Some(ReplayProgress::CaughtUp | ReplayProgress::Behind)) => return Ok(()),
-            Ok(Some(ReplayProgress::SplitReached)) => {
+            Ok(Some(ReplayProgress::ReachedSplitEntry)) => {
                 let Some(copy) = self.copy.take() else {
                     return Ok(());
                 };
@@ -214,14 +214,14 @@ impl SplitWorker {
         {
             let factory = Arc::clone(&self.factory);
             self.copy = None;
-            self.copy = run_blocking(move || GroupCopy::resume(&factory, parent, child)).await?;
+            self.copy = run_blocking(move || SplitCopy::resume(&factory, parent, child)).await?;
         }
         Ok(())
     }
 
     /// Replays new entries into the copy; returns `None` if there is no copy. An error closes the
     /// copy, because tables that have failed once keep failing until they are reopened. The next
-    /// call to `step` reopens the copy and checks whether it is still usable.
+    /// call to `advance_splits` reopens the copy and checks whether it is still usable.
     async fn replay(&mut self) -> Result<Option<ReplayProgress>, CopyError> {
         let Some(mut copy) = self.copy.take() else {
             return Ok(None);
@@ -270,11 +270,11 @@ impl SplitWorker {
             );
             let stop_flag = Arc::clone(&stop_guard.0);
             let copy_task = run_blocking(move || {
-                GroupCopy::create(&factory, &state_machine, (parent, child), stop_flag)
+                SplitCopy::create(&factory, &state_machine, (parent, child), stop_flag)
             });
             let copy_result = tokio::select! {
                 create_result = copy_task => create_result.map(Some),
-                () = wait_until_cancelled(&core, (parent, child)) => Ok(None),
+                () = wait_until_copying_phase_ends(&core, (parent, child)) => Ok(None),
             };
             drop(stop_guard);
             self.last_copy_failed = copy_result.is_err();
@@ -285,7 +285,7 @@ impl SplitWorker {
                 self.checkpoint().await?;
                 self.report_copy(child, true).await
             }
-            Ok(_) if self.copy.as_ref().is_some_and(GroupCopy::is_checkpoint_due) => {
+            Ok(_) if self.copy.as_ref().is_some_and(SplitCopy::is_checkpoint_due) => {
                 self.checkpoint().await
             }
             Ok(_) => Ok(()),
@@ -315,7 +315,7 @@ impl SplitWorker {
 
     /// Reports to group 0 whether this replica has a durable copy.
     async fn report_copy(&self, child: MetaGroupId, has_copy: bool) -> Result<(), SplitError> {
-        let command = ClusterCommand::GroupCopied {
+        let command = ClusterCommand::ReportSplitCopy {
             group: child,
             replica: self.core.id,
             has_copy,
@@ -331,7 +331,7 @@ impl SplitWorker {
         }
         // Remove the copies for child groups that moved to other replicas while this replica was
         // down. If such a group moves back, it is fetched from those replicas.
-        let is_stale = |group: &&MetaGroupId| !self.core.is_created_by_split(view, **group);
+        let is_stale = |group: &&MetaGroupId| !self.core.will_be_created_by_split(view, **group);
         let stale_groups: Vec<MetaGroupId> = view
             .overview
             .index_groups
@@ -364,10 +364,10 @@ impl SplitWorker {
 
     /// Closes and deletes the copy if its split was aborted or the child group has moved to other
     /// replicas. Otherwise removes any stale copies from disk.
-    async fn drop_unneeded_copy(&mut self, view: &ClusterView) -> Result<(), SplitError> {
-        let is_unneeded = |copy: &mut GroupCopy| {
+    async fn remove_unneeded_copies(&mut self, view: &ClusterView) -> Result<(), SplitError> {
+        let is_unneeded = |copy: &mut SplitCopy| {
             let child_exists = view.overview.index_groups.contains(&copy.child);
-            !child_exists || !self.core.is_created_by_split(view, copy.child)
+            !child_exists || !self.core.will_be_created_by_split(view, copy.child)
         };
         let Some(copy) = self.copy.take_if(is_unneeded) else {
             return self.remove_stale_copies(view).await;
@@ -383,7 +383,10 @@ impl SplitWorker {
 }
 
 /// Resolves when this split is no longer in its copying phase.
-async fn wait_until_cancelled(core: &ReplicaCore, parent_and_child: (MetaGroupId, MetaGroupId)) {
+async fn wait_until_copying_phase_ends(
+    core: &ReplicaCore,
+    parent_and_child: (MetaGroupId, MetaGroupId),
+) {
     let is_copying = |view: Arc<ClusterView>| {
         let is_same_split = |split: &Split| {
             (split.parent, split.child) == parent_and_child && split.phase == SplitPhase::Copying

@@ -20,7 +20,7 @@ use futures::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tenfour_metadata_client::api::cluster::{INDEX_GROUPS_MAX, Split, SplitPhase};
+use tenfour_metadata_client::api::cluster::{METADATA_GROUPS_MAX, Split, SplitPhase};
 use tenfour_metadata_client::api::{ClusterCommand, Envelope, IndexCommand};
 use tenfour_metadata_client::client::{Metadata, MetadataConfig};
 use tenfour_types::level::CLUSTER_COMMAND_COUNTS;
@@ -45,14 +45,14 @@ const LEADER_TENURE_MIN: Duration = Duration::from_secs(3);
 pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
     let metadata = Metadata::unconnected(&MetadataConfig {
         cluster: core.hello.cluster,
-        cluster_key: core.identity.key.clone(),
+        cluster_key: core.link_identity.key.clone(),
         peers: core.peers.values().cloned().collect(),
         timeout: COMMIT_TIMEOUT,
     });
     let (mut last_size_check, mut elected_at_by_group) = (Instant::now(), BTreeMap::new());
     let mut cluster_leader_and_election_time = (None, last_size_check);
     loop {
-        let started = Instant::now();
+        let iteration_started_at = Instant::now();
         let Ok(view) = core.cluster.local_view() else {
             tokio::time::sleep(POLL_INTERVAL.scaled()).await;
             continue;
@@ -63,11 +63,13 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
             .iter()
             .filter(|group| core.is_leader(group.id.0))
         {
-            elected_at_by_group.entry(group.id.0).or_insert(started);
+            elected_at_by_group
+                .entry(group.id.0)
+                .or_insert(iteration_started_at);
         }
         let cluster_leader = core.leader_of(0).map(|(leader, _)| leader);
         if cluster_leader != cluster_leader_and_election_time.0 {
-            cluster_leader_and_election_time = (cluster_leader, started);
+            cluster_leader_and_election_time = (cluster_leader, iteration_started_at);
         }
         let made_progress = match &view.splits.current {
             Some(split) => {
@@ -75,7 +77,8 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
                     .get(&split.parent.0)
                     .filter(|_| cluster_leader.is_some());
                 let are_leaders_stable = parent_elected_at.is_some_and(|parent_elected_at| {
-                    started - cluster_leader_and_election_time.1.max(*parent_elected_at)
+                    iteration_started_at
+                        - cluster_leader_and_election_time.1.max(*parent_elected_at)
                         >= LEADER_TENURE_MIN.scaled()
                 });
                 advance_split(&core, &metadata, &view, split, are_leaders_stable).await
@@ -89,7 +92,7 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
         };
         // Pause for as long as the step took, so that split work runs at most half of the time.
         let pause = if made_progress {
-            started.elapsed()
+            iteration_started_at.elapsed()
         } else {
             POLL_INTERVAL.scaled()
         };
@@ -108,12 +111,12 @@ async fn advance_split(
     let (parent, child, split_version) = (
         split.parent,
         split.child,
-        view.config.grouping.last_split_version,
+        view.config.split_history.last_split_version,
     );
     match split.phase {
         SplitPhase::Bootstrapping => false,
         SplitPhase::Copying => {
-            let is_usage_count_complete = evaluate_on_local_table(core, parent, move |table| {
+            let is_usage_count_complete = check_local_tables(core, parent, move |table| {
                 is_moving_usage_counted(table, child)
             })
             .await;
@@ -121,11 +124,11 @@ async fn advance_split(
                 return commit_batches(
                     core,
                     parent,
-                    IndexCommand::CountLeavingUsage { limit: BATCH_ROWS },
+                    IndexCommand::CountUsageMovingToChild { limit: BATCH_ROWS },
                 )
                 .await;
             }
-            let is_backfilled = |table: &dyn Table| {
+            let are_usage_and_stripe_index_complete = |table: &dyn Table| {
                 Ok(is_usage_counted(table)? && is_stripe_index_complete(table)?)
             };
             let voters = local_voter_ids(core, parent);
@@ -136,7 +139,8 @@ async fn advance_split(
                 && is_usage_count_complete == Some(true)
                 && all_voters_have_copies;
             if is_ready_to_divide
-                && evaluate_on_local_table(core, parent, is_backfilled).await == Some(true)
+                && check_local_tables(core, parent, are_usage_and_stripe_index_complete).await
+                    == Some(true)
             {
                 tracing::info!(%parent, %child, "splitting a metadata group: assigning half of its keys to the new group");
                 commit_cluster_command(
@@ -153,15 +157,14 @@ async fn advance_split(
         SplitPhase::Trimming => {
             let (mut commit_futures, mut is_done) = (Vec::new(), true);
             for group in [parent, child] {
-                let is_trimmed = evaluate_on_local_table(core, group, move |table| {
-                    is_trimmed(table, split_version)
-                })
-                .await
-                    == Some(true);
+                let is_trimmed =
+                    check_local_tables(core, group, move |table| is_trimmed(table, split_version))
+                        .await
+                        == Some(true);
                 // If the usage that moves to the child was not counted before the split, both
                 // groups must recount their usage.
                 let is_usage_count_complete =
-                    evaluate_on_local_table(core, group, is_usage_counted).await == Some(true);
+                    check_local_tables(core, group, is_usage_counted).await == Some(true);
                 is_done &= is_trimmed && is_usage_count_complete;
                 let command = match (is_trimmed, is_usage_count_complete) {
                     (false, _) => IndexCommand::Trim { limit: BATCH_ROWS },
@@ -197,15 +200,15 @@ fn local_voter_ids(core: &ReplicaCore, group: MetaGroupId) -> BTreeSet<u64> {
         .collect()
 }
 
-/// Evaluates `read` on the group's local table, which may lag. Returns `None` if the group is not
+/// Evaluates `predicate` on the group's local table, which may lag. Returns `None` if the group is not
 /// hosted here or the read fails.
-async fn evaluate_on_local_table(
+async fn check_local_tables(
     core: &ReplicaCore,
     group: MetaGroupId,
-    read: impl FnOnce(&dyn Table) -> Result<bool, TableError> + Send + 'static,
+    predicate: impl FnOnce(&dyn Table) -> Result<bool, TableError> + Send + 'static,
 ) -> Option<bool> {
     let state_machine = core.group(group.0)?.state_machine.clone();
-    tokio::task::spawn_blocking(move || state_machine.read(|table, _| read(table)))
+    tokio::task::spawn_blocking(move || state_machine.read(|table, _| predicate(table)))
         .await
         .ok()?
         .ok()
@@ -229,7 +232,7 @@ async fn commit_batches(core: &ReplicaCore, group: MetaGroupId, command: IndexCo
         return false;
     };
     let envelope = Bytes::from(envelope);
-    let commit_futures = (0..PIPELINE_DEPTH).map(|_| group.commit_local(envelope.clone()));
+    let commit_futures = (0..PIPELINE_DEPTH).map(|_| group.commit_and_wait(envelope.clone()));
     join_all(commit_futures).await.iter().any(Result::is_ok)
 }
 
@@ -242,10 +245,10 @@ async fn commit_cluster_command(metadata: &Metadata, command: ClusterCommand) {
 /// Starts splitting the largest group that this replica leads, if its object count exceeds the
 /// split threshold.
 async fn split_largest_group(core: &ReplicaCore, metadata: &Metadata, view: &ClusterView) {
-    let Some(objects_max) = view.splits.objects_max else {
+    let Some(split_threshold_objects) = view.splits.objects_max else {
         return;
     };
-    if view.overview.index_groups.len() >= usize::from(INDEX_GROUPS_MAX) {
+    if view.overview.index_groups.len() >= usize::from(METADATA_GROUPS_MAX) {
         return;
     }
     // Split only once the cluster's feature level supports it: older releases cannot locate keys
@@ -253,7 +256,7 @@ async fn split_largest_group(core: &ReplicaCore, metadata: &Metadata, view: &Clu
     let required_level = CLUSTER_COMMAND_COUNTS.level_of(&ClusterCommand::SplitGroup {
         group: MetaGroupId(1),
     });
-    if evaluate_on_local_table(core, MetaGroupId(0), move |table| {
+    if check_local_tables(core, MetaGroupId(0), move |table| {
         Ok(cluster_level(table)? >= required_level)
     })
     .await
@@ -275,12 +278,12 @@ async fn split_largest_group(core: &ReplicaCore, metadata: &Metadata, view: &Clu
         largest_group = largest_group.max(Some((group_object_count, *group)));
     }
     if let Some((object_count, group)) =
-        largest_group.filter(|(object_count, _)| *object_count > objects_max)
+        largest_group.filter(|(object_count, _)| *object_count > split_threshold_objects)
     {
         tracing::info!(
             %group,
             objects = object_count,
-            objects_max,
+            objects_max = split_threshold_objects,
             "splitting a metadata group whose object count exceeds the split threshold"
         );
         commit_cluster_command(metadata, ClusterCommand::SplitGroup { group }).await;

@@ -10,7 +10,7 @@
 
 use crate::raft::InvalidAddress;
 use crate::raft_types::Replica;
-use crate::server::greeting::{GREET_TIMEOUT, RETRY_INTERVAL, greet};
+use crate::server::greeting::{GREET_TIMEOUT, RETRY_INTERVAL, fetch_greeting};
 use crate::server::start::bootstrap_marker::{self, EmptyStoreOutcome};
 use crate::server::start::error::StartError;
 use crate::server::start::lost_store::{EmptyStorePolicy, check_for_lost_store};
@@ -27,7 +27,7 @@ use tokio::task::JoinSet;
 /// Bootstrap fails unless all peers respond within this time.
 const PEER_GREETING_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for a new cluster's first command, after which it is resent.
-const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(5);
+const BOOTSTRAP_COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs after the groups have started. Bootstraps the cluster if this replica is configured to.
 /// Fails if the cluster knows this replica's id with a different store incarnation, which means
@@ -39,7 +39,7 @@ pub(in crate::server) async fn run(
     policy: EmptyStorePolicy,
     tasks: &mut JoinSet<()>,
 ) -> Result<(), StartError> {
-    if policy == EmptyStorePolicy::Replacement {
+    if policy == EmptyStorePolicy::AlreadyReplaced {
         return Ok(());
     }
     if is_bootstrapped {
@@ -70,7 +70,7 @@ pub(in crate::server) async fn run(
 }
 
 /// Returns the members in group 0's first entry, waiting until Raft has loaded it.
-async fn initial_members(core: &ReplicaCore) -> BTreeMap<u64, Replica> {
+async fn wait_for_initial_members(core: &ReplicaCore) -> BTreeMap<u64, Replica> {
     let mut metrics = core.cluster_group().raft.metrics();
     let membership_wait = metrics.wait_for(|current_metrics| {
         current_metrics
@@ -111,7 +111,7 @@ async fn collect_initial_members(
             continue;
         }
         let (incarnation, greeting) = loop {
-            match greet(&core.identity, address).await {
+            match fetch_greeting(&core.link_identity, address).await {
                 // A peer that already belongs to a cluster may have rejoined under a new id, so a
                 // mismatch is not a configuration error. The existing cluster is reported below.
                 Ok(response) if response.id == id || response.greeting.is_bootstrapped => {
@@ -179,7 +179,7 @@ fn spawn_bootstrap(
     };
     let core = Arc::clone(core);
     tasks.spawn(Arc::clone(&core).supervise("bootstrap", async move {
-        let members = initial_members(&core).await;
+        let members = wait_for_initial_members(&core).await;
         while let Err(error) = finish_bootstrap(&core, &members, &command).await {
             tracing::warn!(
                 reason = error.to_string(),
@@ -220,7 +220,7 @@ async fn finish_bootstrap(
             .nth(usize::from(group.0) % members.len().max(1));
         match initial_leader {
             Some((id, replica)) if *id != core.id => {
-                let connection = core.links.link(*id, replica)?.connection().await?;
+                let connection = core.links.link(*id, replica)?.get_or_connect().await?;
                 let write_body = |out: &mut Vec<u8>| {
                     postcard::to_io(members, out)
                         .map(drop)
@@ -234,7 +234,7 @@ async fn finish_bootstrap(
                         write_body,
                     )
                     .await?;
-                if response.kind != Kind::Done {
+                if response.kind != Kind::Success {
                     return Err(BootstrapError::PeerRejected(response.decode()));
                 }
             }
@@ -243,13 +243,13 @@ async fn finish_bootstrap(
     }
     let metadata = Metadata::unconnected(&MetadataConfig {
         cluster: core.hello.cluster,
-        cluster_key: core.identity.key.clone(),
+        cluster_key: core.link_identity.key.clone(),
         peers: core.peers.values().cloned().collect(),
-        timeout: BOOTSTRAP_TIMEOUT,
+        timeout: BOOTSTRAP_COMMAND_TIMEOUT,
     });
     // Raise the feature level before the bootstrap command, so that no client sees the new cluster
     // at a lower level than all replicas support.
-    let feature_level = levels::lowest_level(core, members)
+    let feature_level = levels::highest_common_level(core, members)
         .await
         .ok_or(BootstrapError::ReplicaUnreachable)?;
     if feature_level > Level::FIRST {
@@ -274,7 +274,7 @@ async fn finish_bootstrap(
     {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(rejection)) => {
-            core.fail(format!("failed to bootstrap the cluster: {rejection}"));
+            core.report_fatal_error(format!("failed to bootstrap the cluster: {rejection}"));
             Ok(())
         }
         Err(error) => Err(error.into()),

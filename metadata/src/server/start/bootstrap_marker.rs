@@ -22,7 +22,7 @@ use tokio::time::timeout;
 
 /// Once one peer has reported an existing cluster, how long to wait for each further peer's
 /// response.
-const PEERS_TIMEOUT: Duration = Duration::from_millis(1500);
+const REMAINING_PEERS_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How long to wait for another replica to bootstrap the cluster again, after all replicas have
 /// reported that their stores are empty.
 const REBOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -114,7 +114,7 @@ pub(in crate::server) async fn resolve_empty_store(
         }
     };
     let verdict = tokio::select! {
-        verdict = query_peers(core, policy, PEERS_TIMEOUT.scaled()) => verdict,
+        verdict = query_peers(core, policy, REMAINING_PEERS_TIMEOUT.scaled()) => verdict,
         () = wait_until_member(core) => PeerVerdict::SameIncarnation,
         () = warning_loop => PeerVerdict::NoCluster,
     };

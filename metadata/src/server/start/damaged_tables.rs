@@ -26,7 +26,7 @@ use tokio::sync::mpsc;
 
 /// How long to wait for the other replicas to have a leader, before starting with the damaged
 /// tables instead.
-const PEERS_TIMEOUT: Duration = Duration::from_secs(30);
+const PEER_LEADER_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum random pause between quorum checks, so that replicas with damaged tables stop one at a
 /// time.
@@ -52,9 +52,9 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
         let Some((group, reason)) = first_damaged_group(&core) else {
             continue;
         };
-        let quorum_problem = match new_client_for_peers(
+        let reason_to_keep_running = match new_client_for_peers(
             core.hello.cluster,
-            &core.identity.key,
+            &core.link_identity.key,
             core.other_peers.clone(),
         ) {
             Some(metadata) => metadata.status().await.map_or_else(
@@ -68,17 +68,19 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
             ),
             None => Some("this is the only replica".to_owned()),
         };
-        let Some(quorum_problem) = quorum_problem else {
-            return core.fail(format!(
+        let Some(reason_to_keep_running) = reason_to_keep_running else {
+            return core.report_fatal_error(format!(
                 "the tables of metadata group {group} are damaged ({reason}); the replica will \
                  fetch them from the other replicas when it restarts"
             ));
         };
-        if let Some(suppressed_count) = log_limiter.admit(&quorum_problem, Instant::now()) {
+        if let Some(suppressed_count) =
+            log_limiter.should_log(&reason_to_keep_running, Instant::now())
+        {
             tracing::error!(
                 %group,
                 reason,
-                missing = quorum_problem,
+                missing = reason_to_keep_running,
                 suppressed = suppressed_count,
                 "this replica's tables are damaged: some objects cannot be read. \
                  {DAMAGED_TABLES_HELP}"
@@ -96,7 +98,7 @@ fn first_damaged_group(core: &ReplicaCore) -> Option<(MetaGroupId, String)> {
 }
 
 /// Adds any table damage to a fatal error's `reason`, as a possible cause.
-pub(in crate::server) fn explain_failure(core: &ReplicaCore, reason: String) -> String {
+pub(in crate::server) fn add_table_damage_to_reason(core: &ReplicaCore, reason: String) -> String {
     let Some((group, damage)) = first_damaged_group(core) else {
         return reason;
     };
@@ -120,12 +122,12 @@ pub(in crate::server) async fn fetch_from_peers(
     let unavailable_error = |reason: &dyn Display| TableError::Store(reason.to_string());
     let metadata = new_client_for_peers(config.cluster, &config.cluster_key, config.other_peers())
         .ok_or_else(|| unavailable_error(&"the cluster has no other replica"))?;
-    let deadline = Instant::now() + PEERS_TIMEOUT.scaled();
+    let deadline = Instant::now() + PEER_LEADER_TIMEOUT.scaled();
     loop {
         // Request the status first, since its response updates the client's list of replica
         // addresses.
         let export_result = match metadata.status().await {
-            Ok(_) => metadata.export(group).await,
+            Ok(_) => metadata.export_group(group).await,
             Err(error) => Err(error),
         };
         match export_result {
@@ -239,7 +241,7 @@ mod tests {
             let fatal_error =
                 timeout(3 * super::MONITOR_INTERVAL, server.wait_for_fatal_error()).await;
             let reason = fatal_error.unwrap_or_else(|_| {
-                super::explain_failure(&server.core, "the replica stopped".to_owned())
+                super::add_table_damage_to_reason(&server.core, "the replica stopped".to_owned())
             });
             assert!(
                 reason.contains("metadata group mg1") && reason.contains("restore-metadata"),

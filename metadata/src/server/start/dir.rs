@@ -11,19 +11,19 @@ use std::path::Path;
 use std::sync::Arc;
 use tenfour_types::MetaGroupId;
 
-pub(in crate::server) struct ReplicaDirectory {
+pub(in crate::server) struct OpenReplicaDirectory {
     pub(in crate::server) identity: Identity,
     pub(in crate::server) database: Arc<Database>,
     pub(in crate::server) writer: Writer,
     /// The groups created at bootstrap, and those created by splits that have started on this
     /// replica.
-    pub(in crate::server) groups: Vec<OpenGroup>,
+    pub(in crate::server) groups: Vec<GroupStorage>,
     /// The groups that have moved off this replica.
     pub(in crate::server) departed_groups: BTreeSet<u16>,
 }
 
 /// A group's log and tables.
-pub(in crate::server) struct OpenGroup {
+pub(in crate::server) struct GroupStorage {
     pub(in crate::server) group: MetaGroupId,
     pub(in crate::server) log: LogStore,
     pub(in crate::server) state_machine: StateMachine,
@@ -31,7 +31,7 @@ pub(in crate::server) struct OpenGroup {
     pub(in crate::server) last_applied: Option<LogId>,
 }
 
-impl ReplicaDirectory {
+impl OpenReplicaDirectory {
     /// Opens the directory, accepting damaged tables for the groups in `tolerated_damaged_groups`.
     /// Blocks.
     pub(in crate::server) fn open(
@@ -39,11 +39,11 @@ impl ReplicaDirectory {
         expected_identity: Identity,
         tolerated_damaged_groups: &BTreeSet<MetaGroupId>,
     ) -> Result<Self, StartError> {
-        tenfour_metadata_client::dir::create(dir)?;
+        tenfour_metadata_client::dir::create_durably(dir)?;
         let log_dir = dir.join("log");
         let stored_identity = Identity::read(dir, &expected_identity)?;
         if stored_identity.is_some() && !log_dir.join("db").exists() {
-            return Err(IdentityError::LostStore {
+            return Err(IdentityError::LogStoreMissing {
                 dir: dir.to_owned(),
             }
             .into());
@@ -112,7 +112,7 @@ impl ReplicaDirectory {
                 return Err(damaged_tables_error(reason));
             }
             let log = LogStore::new(group.0, Arc::clone(&database), writer.clone(), log_state);
-            groups.push(OpenGroup {
+            groups.push(GroupStorage {
                 group,
                 log,
                 state_machine,

@@ -118,7 +118,7 @@ impl StartError {
         match self {
             Self::LostStore { .. }
             | Self::ClusterExists { .. }
-            | Self::Identity(IdentityError::LostStore { .. }) => true,
+            | Self::Identity(IdentityError::LogStoreMissing { .. }) => true,
             Self::Store(error) | Self::Identity(IdentityError::Store(error)) => {
                 matches!(error, StoreError::Damaged { .. })
             }

@@ -20,7 +20,7 @@ pub(super) enum EmptyStorePolicy {
     /// The store always counts as lost, because the replica is assumed to have been a member.
     AlwaysLost,
     /// The loss was already handled: this replica has a new id and replaces the lost one.
-    Replacement,
+    AlreadyReplaced,
 }
 
 /// Fails if the store is empty but its replica id belongs to a member. If the peers do not respond
@@ -45,7 +45,9 @@ pub(super) async fn check_for_lost_store(
 async fn retry_lost_store_check(core: Arc<ReplicaCore>, policy: EmptyStorePolicy) {
     loop {
         match was_store_lost(&core, policy).await {
-            Some(true) => return core.fail(StartError::LostStore { id: core.id }.to_string()),
+            Some(true) => {
+                return core.report_fatal_error(StartError::LostStore { id: core.id }.to_string());
+            }
             Some(false) => return,
             None => tokio::time::sleep(GREET_TIMEOUT.scaled()).await,
         }
@@ -93,7 +95,7 @@ pub(super) async fn query_peers(
     let mut greeting_futures: FuturesUnordered<_> = core
         .other_peers
         .iter()
-        .map(|address| wait_for_greeting(&core.identity, address))
+        .map(|address| wait_for_greeting(&core.link_identity, address))
         .collect();
     let (mut verdict, mut response_timeout) = (PeerVerdict::NoCluster, Duration::MAX);
     while let Ok(Some(greeting)) =

@@ -12,12 +12,12 @@ mod rejoin;
 pub use error::StartError;
 
 use crate::raft::{ClusterQueryHandler, PeerLinks, send_heartbeats};
-use crate::server::cluster::Cluster;
+use crate::server::cluster::ClusterGroupState;
 use crate::server::groups::Groups;
 use crate::server::leader::detector::HeartbeatTimeouts;
 use crate::server::leader::joint_consensus::JointConsensusMonitor;
 use crate::server::leader::{backfill, balancer, detector, fences, time};
-use crate::server::service::export::Exports;
+use crate::server::service::export::ActiveExports;
 use crate::server::service::peers::IncomingSnapshots;
 use crate::server::splits::{self, GroupFactory};
 use crate::server::{
@@ -27,7 +27,7 @@ use crate::server::{
 use crate::state::cluster_level;
 use crate::store::{Database, Identity, Writer};
 use crate::table::Table;
-use dir::{OpenGroup, ReplicaDirectory};
+use dir::{GroupStorage, OpenReplicaDirectory};
 use lost_store::EmptyStorePolicy;
 use std::collections::BTreeSet;
 use std::io;
@@ -36,7 +36,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Instant;
 use tenfour_metadata_client::api::ClusterQuery;
-use tenfour_metadata_client::api::cluster::INDEX_GROUPS_MAX;
+use tenfour_metadata_client::api::cluster::METADATA_GROUPS_MAX;
 use tenfour_metadata_client::net::{Hello, Identity as LinkIdentity, Role};
 use tenfour_types::bugs::{self, RAFT_PANIC_FILE};
 use tenfour_types::limits::ACCESS_KEY_BYTES_MAX;
@@ -48,12 +48,12 @@ use tokio::task::JoinSet;
 pub(super) async fn start(mut config: MetadataServerConfig) -> Result<MetadataServer, StartError> {
     validate_config(&config)?;
     let configured_id = config.id;
-    let has_rejoined = rejoin::adopt_stored_id(&mut config);
+    let has_rejoined_under_new_id = rejoin::adopt_stored_id(&mut config);
     if !config.replace_lost {
         return start_with_table_repair(
             config,
-            if has_rejoined {
-                EmptyStorePolicy::Replacement
+            if has_rejoined_under_new_id {
+                EmptyStorePolicy::AlreadyReplaced
             } else {
                 EmptyStorePolicy::LostIfMember
             },
@@ -64,7 +64,7 @@ pub(super) async fn start(mut config: MetadataServerConfig) -> Result<MetadataSe
         Err(error) if error.is_store_lost() => {
             tracing::warn!(%error, "this metadata replica's store was lost");
             rejoin::reset_with_new_id(&mut config, configured_id).await?;
-            start_with_table_repair(config, EmptyStorePolicy::Replacement).await
+            start_with_table_repair(config, EmptyStorePolicy::AlreadyReplaced).await
         }
         result => result,
     }
@@ -74,11 +74,17 @@ pub(super) async fn start(mut config: MetadataServerConfig) -> Result<MetadataSe
 /// available, the replica starts anyway and serves the data that is still readable.
 async fn start_with_table_repair(
     config: MetadataServerConfig,
-    policy: EmptyStorePolicy,
+    empty_store_policy: EmptyStorePolicy,
 ) -> Result<MetadataServer, StartError> {
     let mut tolerated_damaged_groups = BTreeSet::new();
     loop {
-        match start_once(config.clone(), policy, tolerated_damaged_groups.clone()).await {
+        match start_once(
+            config.clone(),
+            empty_store_policy,
+            tolerated_damaged_groups.clone(),
+        )
+        .await
+        {
             Err(StartError::DamagedTables { group, reason, .. })
                 if !tolerated_damaged_groups.contains(&group) =>
             {
@@ -101,7 +107,7 @@ async fn start_with_table_repair(
 /// tables.
 async fn start_once(
     config: MetadataServerConfig,
-    policy: EmptyStorePolicy,
+    empty_store_policy: EmptyStorePolicy,
     tolerated_damaged_groups: BTreeSet<MetaGroupId>,
 ) -> Result<MetadataServer, StartError> {
     let listener = TcpListener::bind(config.listen)
@@ -120,12 +126,12 @@ async fn start_once(
         };
         let dir = config.dir.clone();
         tokio::task::spawn_blocking(move || {
-            ReplicaDirectory::open(&dir, expected_identity, &tolerated_damaged_groups)
+            OpenReplicaDirectory::open(&dir, expected_identity, &tolerated_damaged_groups)
         })
         .await
         .map_err(io::Error::other)??
     };
-    let ReplicaDirectory {
+    let OpenReplicaDirectory {
         identity,
         database,
         writer,
@@ -139,20 +145,20 @@ async fn start_once(
         cluster_group.state_machine.clone(),
         cluster_group.log.is_initialised(),
     );
-    let (cluster_feature_level, max_level) = (
+    let (cluster_feature_level, max_supported_level) = (
         state_machine.read(|table, _| cluster_level(table))?,
         Level::process_max(),
     );
-    if cluster_feature_level > max_level {
+    if cluster_feature_level > max_supported_level {
         return Err(StartError::UnsupportedFeatureLevel {
             cluster_level: cluster_feature_level,
-            max_level,
+            max_level: max_supported_level,
         });
     }
     for group in &mut open_groups {
         group
             .log
-            .truncate_conflicts(group.last_applied)
+            .reconcile_with_copied_tables(group.last_applied)
             .await
             .map_err(|error| StartError::Raft(error.to_string()))?;
     }
@@ -167,7 +173,7 @@ async fn start_once(
     let mut other_peers = config.peers.clone();
     other_peers.remove(&config.id);
     let links = Arc::new(PeerLinks::new(link_identity.clone(), other_peers));
-    let cluster = Arc::new(Cluster::new(
+    let cluster = Arc::new(ClusterGroupState::new(
         state_machine,
         config.node_suspect_after.scaled(),
         config.node_out_after.map(Scaled::scaled),
@@ -183,18 +189,18 @@ async fn start_once(
     // The factory holds group 0's tables open through `cluster_query_handler`. It must be dropped
     // if startup fails, so that they can be opened again.
     let group_factory = Arc::new(GroupFactory {
-        replica: config.id,
+        replica_id: config.id,
         timing: config.timing,
         log_retained_entries: config.log_retained_entries,
         log_archive_bytes: config.log_archive_bytes,
         links: Arc::clone(&links),
         cluster_query_handler,
         database: Arc::clone(&database),
-        writer: writer.clone(),
+        log_writer: writer.clone(),
         dir: config.dir.clone(),
     });
     let mut started_groups = Vec::new();
-    for OpenGroup {
+    for GroupStorage {
         group,
         log,
         state_machine,
@@ -212,7 +218,7 @@ async fn start_once(
     let group_numbers: BTreeSet<u16> = group_numbers
         .chain(started_groups.iter().map(|group| group.id.0))
         .collect();
-    let startup_groups = group_numbers
+    let groups_known_at_startup = group_numbers
         .into_iter()
         .filter(|group| *group > 0)
         .map(MetaGroupId)
@@ -228,16 +234,18 @@ async fn start_once(
             out_after: config.node_out_after.map(Scaled::scaled),
             lease_timeout: config.gateway_out_after.map(Scaled::scaled),
         },
-        identity: link_identity,
+        link_identity,
         hello,
         links,
-        membership_locks: (0..Groups::capacity()).map(|_| Mutex::default()).collect(),
-        incoming_snapshots: IncomingSnapshots::new(Groups::capacity()),
-        exports: Exports::default(),
+        membership_locks: (0..Groups::max_group_count())
+            .map(|_| Mutex::default())
+            .collect(),
+        incoming_snapshots: IncomingSnapshots::new(Groups::max_group_count()),
+        exports: ActiveExports::default(),
         split_log_pin: splits::SplitLogPin::default(),
         join_handler: config.join_handler.clone(),
         groups,
-        startup_groups,
+        startup_groups: groups_known_at_startup,
         cluster,
         fatal_error: watch::Sender::new(None),
     });
@@ -309,9 +317,15 @@ async fn start_once(
     tasks.spawn(supervise("bootstrap marker writer", Box::pin(marker_task)));
     fences::spawn(&core, &mut tasks);
     backfill::spawn(&core, &mut tasks);
-    let bootstrap_result =
-        bootstrap::run(&core, &config, is_bootstrapped, policy, &mut tasks).await;
-    if bootstrap_result.is_ok() && policy != EmptyStorePolicy::LostIfMember {
+    let bootstrap_result = bootstrap::run(
+        &core,
+        &config,
+        is_bootstrapped,
+        empty_store_policy,
+        &mut tasks,
+    )
+    .await;
+    if bootstrap_result.is_ok() && empty_store_policy != EmptyStorePolicy::LostIfMember {
         let rejoin_task = rejoin::rejoin_groups(Arc::clone(&core));
         tasks.spawn(supervise("rejoin task", Box::pin(rejoin_task)));
     }
@@ -339,7 +353,7 @@ fn validate_config(config: &MetadataServerConfig) -> Result<(), StartError> {
     if !config.peers.contains_key(&config.id) {
         return config_error("the list of peers must include this replica's own id");
     }
-    if !(1..=INDEX_GROUPS_MAX).contains(&config.index_group_count) {
+    if !(1..=METADATA_GROUPS_MAX).contains(&config.index_group_count) {
         return config_error("the number of metadata groups for objects must be between 1 and 64");
     }
     let root_access_key_len = config.root_user.as_ref().map(|user| user.access_key.len());
@@ -373,9 +387,10 @@ async fn monitor_groups(
             .err()
             .map(|error| error.to_string());
         if let Some(reason) = dir_error.or(failure_reason) {
-            return core.fail(damaged_tables::explain_failure(&core, reason));
+            return core
+                .report_fatal_error(damaged_tables::add_table_damage_to_reason(&core, reason));
         }
-        if bugs::COMPILED_IN && std::fs::remove_file(dir.join(RAFT_PANIC_FILE)).is_ok() {
+        if bugs::ARE_COMPILED_IN && std::fs::remove_file(dir.join(RAFT_PANIC_FILE)).is_ok() {
             core.groups.iter().for_each(|group| group.inject_panic());
         }
         let free_bytes = database.free_disk_bytes().unwrap_or(u64::MAX);

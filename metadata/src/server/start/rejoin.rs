@@ -34,7 +34,7 @@ const LOST_DIR: &str = "lost";
 const CONFIGURED_ID_FILE: &str = "configured-id";
 /// How long to wait for a majority of the other replicas. After that, the start fails and should be
 /// retried.
-const PEERS_TIMEOUT: Duration = Duration::from_secs(30);
+const PEER_MAJORITY_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Timeout for a group to admit the new replica, after which the request is retried.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(120);
@@ -47,10 +47,10 @@ pub(in crate::server) async fn reset_with_new_id(
     config: &mut MetadataServerConfig,
     configured_id: u64,
 ) -> Result<(), StartError> {
-    let new_id = wait_for_unused_id(config).await?;
+    let new_id = wait_for_quorum_and_choose_id(config).await?;
     let dir = config.dir.clone();
     let move_old_store = move || {
-        move_aside(&dir)
+        move_store_to_lost_dir(&dir)
             .and_then(|()| write_configured_id(&dir, configured_id))
             .map_err(tenfour_metadata_client::dir::add_path_context(&dir))
     };
@@ -137,14 +137,14 @@ fn set_replica_id(config: &mut MetadataServerConfig, id: u64) {
 
 /// Waits until every group has a majority without this replica, and returns a replica id that is
 /// higher than any known id.
-async fn wait_for_unused_id(config: &MetadataServerConfig) -> Result<u64, StartError> {
+async fn wait_for_quorum_and_choose_id(config: &MetadataServerConfig) -> Result<u64, StartError> {
     let metadata = Metadata::unconnected(&MetadataConfig {
         cluster: config.cluster,
         cluster_key: config.cluster_key.clone(),
         peers: config.other_peers(),
-        timeout: PEERS_TIMEOUT,
+        timeout: PEER_MAJORITY_TIMEOUT,
     });
-    let deadline = Instant::now() + PEERS_TIMEOUT.scaled();
+    let deadline = Instant::now() + PEER_MAJORITY_TIMEOUT.scaled();
     loop {
         let quorum_problem = match metadata.status().await {
             Ok(status) => match describe_missing_quorum(&status) {
@@ -169,7 +169,8 @@ async fn wait_for_unused_id(config: &MetadataServerConfig) -> Result<u64, StartE
 /// Describes the first group in which fewer than a majority of voters are reachable and up to date,
 /// if any. Learners and removed replicas do not count.
 pub(in crate::server) fn describe_missing_quorum(status: &MetadataStatus) -> Option<String> {
-    let caught_up_voter_count = |group: &GroupStatus| status.count_voters(group).0;
+    let caught_up_voter_count =
+        |group: &GroupStatus| status.count_current_and_lagging_voters(group).0;
     let group_status = status
         .groups()
         .find(|group| caught_up_voter_count(group) <= group.voters.len() / 2)?;
@@ -194,7 +195,7 @@ fn next_free_id(status: &MetadataStatus, config: &MetadataServerConfig) -> u64 {
 
 /// Moves the directory's contents into `lost/`. The directory itself stays, since it may be a mount
 /// point.
-fn move_aside(dir: &Path) -> io::Result<()> {
+fn move_store_to_lost_dir(dir: &Path) -> io::Result<()> {
     fs::create_dir_all(dir)?;
     let entries: Vec<_> = fs::read_dir(dir)?.collect::<io::Result<_>>()?;
     let store_entries: Vec<_> = entries
@@ -230,7 +231,7 @@ fn is_known_group(core: &ReplicaCore, group: MetaGroupId) -> bool {
 pub(in crate::server) async fn rejoin_groups(core: Arc<ReplicaCore>) {
     let metadata = Metadata::unconnected(&MetadataConfig {
         cluster: core.hello.cluster,
-        cluster_key: core.identity.key.clone(),
+        cluster_key: core.link_identity.key.clone(),
         peers: core
             .peers
             .get(&core.id)
@@ -250,8 +251,8 @@ pub(in crate::server) async fn rejoin_groups(core: Arc<ReplicaCore>) {
             let result = metadata.rejoin_group(group, core.id).await;
             // Another replica that lost its store at the same time may have claimed the same id
             // first.
-            if was_store_lost(&core, EmptyStorePolicy::Replacement).await == Some(true) {
-                return core.fail(StartError::LostStore { id: core.id }.to_string());
+            if was_store_lost(&core, EmptyStorePolicy::AlreadyReplaced).await == Some(true) {
+                return core.report_fatal_error(StartError::LostStore { id: core.id }.to_string());
             }
             let Err(error) = result else { break };
             let reason = error.to_string();
@@ -318,7 +319,7 @@ mod tests {
     fn lost_store_can_be_moved_aside_repeatedly() {
         let dir = tempfile::tempdir().unwrap();
         let data_dir = dir.path().join("data");
-        move_aside(&data_dir).unwrap();
+        move_store_to_lost_dir(&data_dir).unwrap();
         assert!(
             !data_dir.join(LOST_DIR).exists(),
             "`lost/` should not be created when there is nothing to move"
@@ -327,7 +328,7 @@ mod tests {
             fs::create_dir(data_dir.join("log")).unwrap();
             fs::write(data_dir.join("log/db"), file_contents).unwrap();
             fs::write(data_dir.join("identity"), file_contents).unwrap();
-            move_aside(&data_dir).unwrap();
+            move_store_to_lost_dir(&data_dir).unwrap();
             assert_eq!(fs::read_dir(&data_dir).unwrap().count(), 1);
             assert_eq!(
                 fs::read_to_string(data_dir.join("lost/log/db")).unwrap(),

@@ -99,7 +99,7 @@ pub(super) fn start(
 
 /// Like `start`, for a full backup. A full backup stays valid even if later backups finish first.
 /// Abandons any earlier unfinished full backup.
-pub(super) fn start_full(
+pub(super) fn start_full_backup(
     txn: &mut ClusterTxn<'_>,
     last_known_number: u64,
 ) -> Result<ClusterReply, TableError> {
@@ -162,7 +162,7 @@ pub(super) fn finish_in_series(
         lost_disks,
         keep_from_ms,
     } = finished_backup;
-    let is_expected_backup = match lost_disks {
+    let is_still_current = match lost_disks {
         Some(_) => {
             backup.number == full_backups.last_started
                 && stored_backups
@@ -176,7 +176,7 @@ pub(super) fn finish_in_series(
                 && *series != 0
         }
     };
-    if !is_expected_backup || backup.number > stored_backups.last_started {
+    if !is_still_current || backup.number > stored_backups.last_started {
         return Ok(Err(ClusterRejection::BackupSuperseded));
     }
     if let Some(lost_disk_ids) = lost_disks {
@@ -211,8 +211,10 @@ pub(super) fn finish_in_series(
     full_backups.series = *series;
     stored_backups.retained.push(backup.clone());
     if !is_newest {
-        let last_index = stored_backups.retained.len() - 1;
-        stored_backups.retained.swap(last_index - 1, last_index);
+        let last_position = stored_backups.retained.len() - 1;
+        stored_backups
+            .retained
+            .swap(last_position - 1, last_position);
     }
     if let Some((_, older_backups)) = stored_backups.retained.split_last_mut() {
         older_backups

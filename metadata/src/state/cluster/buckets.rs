@@ -79,7 +79,7 @@ pub(super) fn create(
         },
     )?;
     settings::save(txn, id, initial_settings)?;
-    add_to_index(txn, &bucket)?;
+    add_to_id_index(txn, &bucket)?;
     txn.bump_config_version()?;
     Ok(Ok(ClusterSuccess::Bucket(bucket)))
 }
@@ -93,7 +93,7 @@ pub(super) fn change_settings(
     let Some(row) = find_by_id(txn, bucket_id)? else {
         return Ok(Err(ClusterRejection::NoSuchBucket));
     };
-    settings::change(txn, bucket_id, &row.bucket.owner, change)
+    settings::apply_settings_change(txn, bucket_id, &row.bucket.owner, change)
 }
 
 /// Stores each metadata group's share of a bucket's quota. Rejected if the bucket's quota no longer
@@ -111,10 +111,10 @@ pub(super) fn allocate_quota(
     if Quota::from_settings(&settings::load(txn.table, bucket_id)?) != quota {
         return Ok(Err(ClusterRejection::QuotaChanged));
     }
-    shares::allocate(txn, bucket_id, revision, shares)
+    shares::distribute_quota(txn, bucket_id, revision, shares)
 }
 
-pub(super) fn close(
+pub(super) fn close_for_removal(
     txn: &mut ClusterTxn<'_>,
     bucket_id: BucketId,
 ) -> Result<ClusterReply, TableError> {
@@ -127,8 +127,8 @@ pub(super) fn close(
             round: row.closing_round,
         }));
     }
-    txn.counters.closing_round += 1;
-    row.closing_round = txn.counters.closing_round;
+    txn.counters.last_bucket_closing_round += 1;
+    row.closing_round = txn.counters.last_bucket_closing_round;
     row.bucket.state = BucketState::Closing;
     save(txn, &row)?;
     txn.append_fence(&Fence::BucketClosed(bucket_id))?;
@@ -138,7 +138,7 @@ pub(super) fn close(
     }))
 }
 
-pub(super) fn finish_close(
+pub(super) fn remove_or_reopen(
     txn: &mut ClusterTxn<'_>,
     bucket_id: BucketId,
     round: u64,
@@ -148,10 +148,10 @@ pub(super) fn finish_close(
         return Ok(Err(ClusterRejection::NoSuchBucket));
     };
     if row.bucket.state != BucketState::Closing || row.closing_round != round {
-        return Ok(Err(ClusterRejection::NotClosing));
+        return Ok(Err(ClusterRejection::DeletionAttemptSuperseded));
     }
     if is_empty {
-        remove_from_index(txn, &row.bucket)?;
+        remove_from_id_index(txn, &row.bucket)?;
         txn.remove_entry(ConfigKey::Bucket(row.bucket.name))?;
         settings::save(txn, bucket_id, &BucketSettings::default())?;
         shares::remove(txn, bucket_id);
@@ -173,24 +173,24 @@ pub(super) fn transfer_ownership(
     new_owner: &str,
 ) -> Result<(), TableError> {
     for mut row in scan_buckets(txn.table, |bucket| bucket.owner == old_owner)? {
-        remove_from_index(txn, &row.bucket)?;
+        remove_from_id_index(txn, &row.bucket)?;
         new_owner.clone_into(&mut row.bucket.owner);
         save(txn, &row)?;
-        add_to_index(txn, &row.bucket)?;
+        add_to_id_index(txn, &row.bucket)?;
     }
     Ok(())
 }
 
 /// Adds all buckets to the index that maps bucket ids to names. Buckets that were created below
 /// feature level `CONFIG_ENTRIES_LEVEL` are not in it yet.
-pub(super) fn index_all(txn: &mut ClusterTxn<'_>) -> Result<(), TableError> {
+pub(super) fn add_all_to_id_index(txn: &mut ClusterTxn<'_>) -> Result<(), TableError> {
     scan_buckets(txn.table, |_| true)?
         .iter()
-        .try_for_each(|row| add_to_index(txn, &row.bucket))
+        .try_for_each(|row| add_to_id_index(txn, &row.bucket))
 }
 
 /// Adds a bucket to the index that maps bucket ids to names, and counts it in its owner's usage.
-fn add_to_index(txn: &mut ClusterTxn<'_>, bucket: &Bucket) -> Result<(), TableError> {
+fn add_to_id_index(txn: &mut ClusterTxn<'_>, bucket: &Bucket) -> Result<(), TableError> {
     if !txn.tracks_config_entries() {
         return Ok(());
     }
@@ -201,10 +201,10 @@ fn add_to_index(txn: &mut ClusterTxn<'_>, bucket: &Bucket) -> Result<(), TableEr
         &bucket.name,
     )?;
     let usage = OwnerUsage::for_bucket(&settings::load(txn.table, bucket.id)?);
-    owners::record(txn, &bucket.owner, OwnerUsage::default(), usage)
+    owners::update_owner_usage(txn, &bucket.owner, OwnerUsage::default(), usage)
 }
 
-fn remove_from_index(txn: &mut ClusterTxn<'_>, bucket: &Bucket) -> Result<(), TableError> {
+fn remove_from_id_index(txn: &mut ClusterTxn<'_>, bucket: &Bucket) -> Result<(), TableError> {
     if !txn.tracks_config_entries() {
         return Ok(());
     }
@@ -213,7 +213,7 @@ fn remove_from_index(txn: &mut ClusterTxn<'_>, bucket: &Bucket) -> Result<(), Ta
         &keys::state_number(tag::BUCKET_ID, bucket.id.0),
     );
     let usage = OwnerUsage::for_bucket(&settings::load(txn.table, bucket.id)?);
-    owners::record(txn, &bucket.owner, usage, OwnerUsage::default())
+    owners::update_owner_usage(txn, &bucket.owner, usage, OwnerUsage::default())
 }
 
 fn is_below_bucket_limit(txn: &ClusterTxn<'_>, owner: &str) -> Result<bool, TableError> {

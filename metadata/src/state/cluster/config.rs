@@ -27,7 +27,7 @@ pub fn cluster_config(table: &dyn Table) -> Result<Arc<Config>, TableError> {
 
 /// Returns the current config. It is built incrementally from `base_config` if the change log still
 /// has all changes since the version of `base_config`.
-pub fn update_cluster_config(
+pub fn cluster_config_from_base(
     table: &dyn Table,
     base_config: &Arc<Config>,
 ) -> Result<Arc<Config>, TableError> {
@@ -57,9 +57,9 @@ pub fn config_updates(
 
 /// Returns a batch that contains only the current config version and the assignment of key slots to
 /// metadata groups. Its `is_last` flag is set.
-pub fn config_slots(table: &dyn Table) -> Result<ConfigBatch, TableError> {
+pub fn key_slots_batch(table: &dyn Table) -> Result<ConfigBatch, TableError> {
     Ok(ConfigBatch {
-        entries: vec![slots_entry(table)?],
+        entries: vec![key_slots_entry(table)?],
         ..empty_batch(table)?
     })
 }
@@ -75,8 +75,9 @@ fn empty_batch(table: &dyn Table) -> Result<ConfigBatch, TableError> {
     })
 }
 
-fn slots_entry(table: &dyn Table) -> Result<ConfigEntry, TableError> {
-    splitting::slots(table).map(|(slots, grouping)| ConfigEntry::Slots(slots, grouping))
+fn key_slots_entry(table: &dyn Table) -> Result<ConfigEntry, TableError> {
+    splitting::key_slot_owners_and_split_history(table)
+        .map(|(slots, grouping)| ConfigEntry::Slots(slots, grouping))
 }
 
 fn read_page(
@@ -85,7 +86,7 @@ fn read_page(
     max_bytes: usize,
 ) -> Result<ConfigBatch, TableError> {
     let mut batch = if start_after.is_none() {
-        config_slots(table)?
+        key_slots_batch(table)?
     } else {
         empty_batch(table)?
     };
@@ -137,7 +138,7 @@ fn read_updates(
             let row = table.get(Space::State, &row_key)?;
             batch_bytes += row_key.len() + row.as_ref().map_or(0, Vec::len);
             batch.entries.push(match (key, row) {
-                (ConfigKey::Slots, _) => slots_entry(table)?,
+                (ConfigKey::Slots, _) => key_slots_entry(table)?,
                 (_, Some(row)) => decode_entry(&row_key, &row)?,
                 (ConfigKey::Bucket(name), None) => ConfigEntry::Bucket(name, None),
                 (ConfigKey::Settings(bucket), None) => ConfigEntry::Settings(bucket, None),

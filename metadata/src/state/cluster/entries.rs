@@ -30,7 +30,7 @@ pub(super) fn row_key(key: &ConfigKey) -> Vec<u8> {
 }
 
 fn entry_count(table: &dyn Table) -> Result<u64, TableError> {
-    Ok(rows::get(table, Space::State, &keys::state(tag::ENTRY_COUNT))?.unwrap_or(0))
+    Ok(rows::get(table, Space::State, &keys::state(tag::CONFIG_ENTRY_COUNT))?.unwrap_or(0))
 }
 
 impl ClusterTxn<'_> {
@@ -39,7 +39,7 @@ impl ClusterTxn<'_> {
     /// `CONFIG_ENTRIES_LEVEL` on. Below it, the config is sent as a single message, and its total
     /// size is limited instead.
     pub(super) fn tracks_config_entries(&self) -> bool {
-        self.level >= CONFIG_ENTRIES_LEVEL
+        self.cluster_feature_level >= CONFIG_ENTRIES_LEVEL
     }
 
     /// Writes an entry's row, or removes the entry if `row` is `None`. The caller must then call
@@ -62,7 +62,7 @@ impl ClusterTxn<'_> {
                 rows::put(
                     self.table,
                     Space::State,
-                    keys::state(tag::ENTRY_COUNT),
+                    keys::state(tag::CONFIG_ENTRY_COUNT),
                     &new_count,
                 )?;
             }
@@ -112,7 +112,7 @@ impl ClusterTxn<'_> {
         rows::put(
             self.table,
             Space::State,
-            keys::state(tag::ENTRY_COUNT),
+            keys::state(tag::CONFIG_ENTRY_COUNT),
             &count,
         )
     }

@@ -18,7 +18,7 @@ pub fn pending_fences(
     group: MetaGroupId,
     limit: usize,
 ) -> Result<Vec<(u64, Fence)>, TableError> {
-    let start_key = keys::state_number(tag::FENCE, last_committed(table, group)? + 1);
+    let start_key = keys::state_number(tag::FENCE, last_committed_fence(table, group)? + 1);
     let mut fences = Vec::new();
     rows::scan_prefix(
         table,
@@ -37,8 +37,11 @@ pub fn pending_fences(
 }
 
 /// Returns the number of the last fence that `group` has committed.
-pub(super) fn last_committed(table: &dyn Table, group: MetaGroupId) -> Result<u64, TableError> {
-    Ok(rows::get(table, Space::State, &keys::fence_done(group))?.unwrap_or(0))
+pub(super) fn last_committed_fence(
+    table: &dyn Table,
+    group: MetaGroupId,
+) -> Result<u64, TableError> {
+    Ok(rows::get(table, Space::State, &keys::last_committed_fence(group))?.unwrap_or(0))
 }
 
 /// Records in group 0 each metadata group's last committed fence, as read from that group's own
@@ -50,7 +53,7 @@ pub fn resume_fences(
     table: &mut dyn TableMut,
     committed_fences: &[(MetaGroupId, u64)],
 ) -> Result<Option<MetaGroupId>, TableError> {
-    let last_fence = Counters::load(table)?.fence;
+    let last_fence = Counters::load(table)?.last_fence_number;
     for &(group, committed_fence) in committed_fences {
         let mut next_fence = committed_fence.saturating_add(1);
         let start_key = keys::state_number(tag::FENCE, next_fence);
@@ -75,7 +78,7 @@ pub fn resume_fences(
         rows::put(
             table,
             Space::State,
-            keys::fence_done(group),
+            keys::last_committed_fence(group),
             &committed_fence,
         )?;
     }
@@ -89,21 +92,23 @@ pub(super) fn mark_committed(
     group: MetaGroupId,
     fence_number: u64,
 ) -> Result<ClusterReply, TableError> {
-    let group_count = splitting::group_count(txn.table)?;
-    let fence_number = fence_number.min(txn.counters.fence);
-    if !(1..=group_count).contains(&group.0) || fence_number <= last_committed(txn.table, group)? {
+    let group_count = splitting::object_group_count(txn.table)?;
+    let fence_number = fence_number.min(txn.counters.last_fence_number);
+    if !(1..=group_count).contains(&group.0)
+        || fence_number <= last_committed_fence(txn.table, group)?
+    {
         return Ok(Ok(ClusterSuccess::Done));
     }
     rows::put(
         txn.table,
         Space::State,
-        keys::fence_done(group),
+        keys::last_committed_fence(group),
         &fence_number,
     )?;
     let mut min_committed_fence = fence_number;
     for group in 1..=group_count {
         min_committed_fence =
-            min_committed_fence.min(last_committed(txn.table, MetaGroupId(group))?);
+            min_committed_fence.min(last_committed_fence(txn.table, MetaGroupId(group))?);
     }
     let mut obsolete_keys = Vec::new();
     rows::scan_prefix(
@@ -130,7 +135,10 @@ impl ClusterTxn<'_> {
     /// when an earlier command has already made the requested change, but its fences may still be
     /// pending.
     pub(super) fn wait_for_all_fences(&mut self) {
-        let Counters { fence, .. } = self.counters;
+        let Counters {
+            last_fence_number: fence,
+            ..
+        } = self.counters;
         self.awaited_fence = fence;
     }
 }

@@ -48,7 +48,7 @@ pub(super) fn admit_nodes(
 }
 
 /// Makes the metadata groups accept commits that reference shards on these nodes again. An
-/// unfinished node removal (see [`close`]) may have made the groups reject such commits.
+/// unfinished node removal (see [`prepare_node_removal`]) may have made the groups reject such commits.
 pub(super) fn reopen_nodes(
     txn: &mut ClusterTxn<'_>,
     map: &ClusterMap,
@@ -68,7 +68,10 @@ pub(super) fn reopen_nodes(
 
 /// Starts draining a node: it keeps serving its shards, gets no new slots, and loses its slots a
 /// few at a time.
-pub(super) fn drain(txn: &mut ClusterTxn<'_>, node: NodeId) -> Result<ClusterReply, TableError> {
+pub(super) fn drain_node(
+    txn: &mut ClusterTxn<'_>,
+    node: NodeId,
+) -> Result<ClusterReply, TableError> {
     let old_map = load(txn.table)?;
     let mut map = old_map.clone();
     if !map.nodes.contains_key(&node) {
@@ -122,9 +125,12 @@ pub(super) fn replace(
 
 /// Prepares a node's removal: appends a fence after which all metadata groups reject commits that
 /// reference shards on the node. Rejected if any slot still references the node's disks.
-pub(super) fn close(txn: &mut ClusterTxn<'_>, node: NodeId) -> Result<ClusterReply, TableError> {
+pub(super) fn prepare_node_removal(
+    txn: &mut ClusterTxn<'_>,
+    node: NodeId,
+) -> Result<ClusterReply, TableError> {
     let map = load(txn.table)?;
-    Ok(match disks_of_empty_node(&map, node) {
+    Ok(match disks_of_removable_node(&map, node) {
         Ok(disk_ids) => {
             txn.append_fence(&Fence::DisksClosed(disk_ids))?;
             Ok(ClusterSuccess::Done)
@@ -137,7 +143,7 @@ pub(super) fn close(txn: &mut ClusterTxn<'_>, node: NodeId) -> Result<ClusterRep
 pub(super) fn remove(txn: &mut ClusterTxn<'_>, node: NodeId) -> Result<ClusterReply, TableError> {
     let old_map = load(txn.table)?;
     let mut map = old_map.clone();
-    let disk_ids = match disks_of_empty_node(&map, node) {
+    let disk_ids = match disks_of_removable_node(&map, node) {
         Ok(disk_ids) => disk_ids,
         Err(error) => return Ok(Err(error)),
     };
@@ -153,7 +159,10 @@ pub(super) fn remove(txn: &mut ClusterTxn<'_>, node: NodeId) -> Result<ClusterRe
 
 /// Returns the node's disks, provided that the node is out or draining and that no slot references
 /// its disks.
-fn disks_of_empty_node(map: &ClusterMap, node: NodeId) -> Result<Vec<DiskId>, ClusterRejection> {
+fn disks_of_removable_node(
+    map: &ClusterMap,
+    node: NodeId,
+) -> Result<Vec<DiskId>, ClusterRejection> {
     let node_info = map.nodes.get(&node).ok_or(ClusterRejection::NoSuchNode)?;
     let node_disks = || map.disks.iter().filter(|(_, disk)| disk.node == node);
     if node_info.state != NodeState::Out

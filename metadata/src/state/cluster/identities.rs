@@ -5,8 +5,8 @@ use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Space, Table, TableError};
 use tenfour_metadata_client::api::cluster::{
-    ClusterRejection, ClusterReply, ClusterSuccess, ConfigKey, IDENTITY_BYTES_MAX, IdentityChange,
-    Quota,
+    ClusterRejection, ClusterReply, ClusterSuccess, ConfigKey, IAM_DOCUMENT_BYTES_MAX,
+    IdentityChange, Quota,
 };
 
 /// Returns the revision of the last identity change, or 0 if there has been none.
@@ -32,7 +32,10 @@ pub(super) fn on_access_keys_changed(txn: &mut ClusterTxn<'_>) -> Result<(), Tab
 
 /// Returns the user's quota.
 pub(super) fn quota(table: &dyn Table, access_key: &str) -> Result<Quota, TableError> {
-    let key = keys::state_text(tag::IDENTITY_DOCUMENT, &Quota::user_document(access_key));
+    let key = keys::state_text(
+        tag::IDENTITY_DOCUMENT,
+        &Quota::user_document_name(access_key),
+    );
     let document: Option<(String, String)> = rows::get(table, Space::State, &key)?;
     Ok(document
         .map(|(_, text)| Quota::parse(&text))
@@ -42,16 +45,16 @@ pub(super) fn quota(table: &dyn Table, access_key: &str) -> Result<Quota, TableE
 /// Removes a deleted user's quota, so that a later user with the same access key does not inherit
 /// it.
 pub(super) fn remove_quota(txn: &mut ClusterTxn<'_>, access_key: &str) -> Result<(), TableError> {
-    txn.remove_entry(ConfigKey::Document(Quota::user_document(access_key)))
+    txn.remove_entry(ConfigKey::Document(Quota::user_document_name(access_key)))
 }
 
 /// Applies an identity change atomically.
-pub(super) fn change(
+pub(super) fn apply_identity_change(
     txn: &mut ClusterTxn<'_>,
     change: &IdentityChange,
 ) -> Result<ClusterReply, TableError> {
     let revision = revision(txn.table)?;
-    if revision != change.revision {
+    if revision != change.expected_revision {
         return Ok(Err(ClusterRejection::IdentitiesChanged));
     }
     if let Some(error) = check_limits(txn, change)? {
@@ -66,7 +69,7 @@ pub(super) fn change(
         txn.save_user(user)?;
     }
     for access_key in &change.removed_users {
-        txn.delete_user_rows(access_key)?;
+        txn.delete_user_and_transfer_buckets(access_key)?;
     }
     for (name, text) in &change.documents {
         let row = text.as_ref().map(|text| (name, text));
@@ -95,7 +98,7 @@ fn check_limits(
         .map(|(name, text)| name.len() + text.len());
     let is_too_large = document_sizes
         .clone()
-        .any(|bytes| bytes > IDENTITY_BYTES_MAX);
+        .any(|bytes| bytes > IAM_DOCUMENT_BYTES_MAX);
     if txn.tracks_config_entries() {
         if is_too_large {
             return Ok(Some(ClusterRejection::IdentityTooLarge));

@@ -15,12 +15,12 @@ use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Space, Table, TableError};
 use tenfour_metadata_client::api::cluster::{ClusterRejection, ClusterReply, ClusterSuccess};
-use tenfour_metadata_client::api::index::{Fence, MOVES_MAX, SlotMove};
+use tenfour_metadata_client::api::index::{Fence, SLOT_MOVES_PER_FENCE_MAX, SlotMove};
 use tenfour_placement::{
     ClusterMap, NODE_LOSSES_DEFAULT, NODE_LOSSES_MAX, PlacementGroup, default_group_count, diff,
-    group_count_max, plan, rebalance, refill,
+    group_count_max, plan, reassign_lost_slots, rebalance,
 };
-use tenfour_types::level::SHORTENED_STRIPES;
+use tenfour_types::level::SHORTENED_STRIPES_LEVEL;
 use tenfour_types::{DiskId, Epoch, Level, PlacementGroupId, ShardIndex};
 
 pub(super) fn load(table: &dyn Table) -> Result<ClusterMap, TableError> {
@@ -34,13 +34,13 @@ pub(super) fn supports_gradual_moves(txn: &ClusterTxn<'_>) -> Result<bool, Table
 
 /// Returns the placement groups with the slots of lost disks reassigned. At feature level 1,
 /// returns fully rebalanced groups if `needs_rebalance` is set, and the unchanged groups otherwise.
-pub(super) fn plan_groups(
+pub(super) fn replan_placement_groups(
     txn: &ClusterTxn<'_>,
     map: &ClusterMap,
     needs_rebalance: bool,
 ) -> Result<Vec<PlacementGroup>, TableError> {
     Ok(match supports_gradual_moves(txn)? {
-        true => refill(&map.groups, map),
+        true => reassign_lost_slots(&map.groups, map),
         false if needs_rebalance => rebalance(&map.groups, map),
         false => map.groups.clone(),
     })
@@ -74,7 +74,7 @@ pub(super) fn mark_slots_repaired(
     publish(txn, &old_map, map)
 }
 
-pub(super) fn build_groups(
+pub(super) fn create_placement_groups(
     txn: &mut ClusterTxn<'_>,
     requested_count: Option<u32>,
 ) -> Result<ClusterReply, TableError> {
@@ -92,7 +92,7 @@ pub(super) fn build_groups(
         || default_group_count(map.disks.len()),
         |count| count as usize,
     );
-    map.node_losses = effective_node_losses(txn.level, &map);
+    map.target_node_tolerance = effective_node_losses(txn.cluster_feature_level, &map);
     map.groups = plan(&map, group_count);
     if map.groups.is_empty() {
         return Ok(Err(ClusterRejection::NoDisks));
@@ -104,19 +104,21 @@ pub(super) fn build_groups(
 /// default if that value is unset (0) and the feature `level` allows shortened stripes (fewer
 /// shards than 10+4).
 fn effective_node_losses(level: Level, map: &ClusterMap) -> u8 {
-    match map.node_losses {
-        0 if level >= SHORTENED_STRIPES => NODE_LOSSES_DEFAULT,
+    match map.target_node_tolerance {
+        0 if level >= SHORTENED_STRIPES_LEVEL => NODE_LOSSES_DEFAULT,
         node_losses => node_losses,
     }
 }
 
 /// Called after the feature level is raised. Enables shortened stripes in an existing cluster, if
 /// the new level allows them.
-pub(super) fn apply_level(txn: &mut ClusterTxn<'_>) -> Result<ClusterReply, TableError> {
+pub(super) fn on_feature_level_raised(
+    txn: &mut ClusterTxn<'_>,
+) -> Result<ClusterReply, TableError> {
     let old_map = load(txn.table)?;
     let mut map = old_map.clone();
     if !map.groups.is_empty() {
-        map.node_losses = effective_node_losses(txn.level, &map);
+        map.target_node_tolerance = effective_node_losses(txn.cluster_feature_level, &map);
     }
     publish(txn, &old_map, map)
 }
@@ -127,12 +129,14 @@ pub(super) fn set_node_losses(
     txn: &mut ClusterTxn<'_>,
     node_losses: u8,
 ) -> Result<ClusterReply, TableError> {
-    if txn.level < SHORTENED_STRIPES || !(1..=NODE_LOSSES_MAX).contains(&node_losses) {
+    if txn.cluster_feature_level < SHORTENED_STRIPES_LEVEL
+        || !(1..=NODE_LOSSES_MAX).contains(&node_losses)
+    {
         return Ok(Err(ClusterRejection::InvalidNodeLosses));
     }
     let old_map = load(txn.table)?;
     let map = ClusterMap {
-        node_losses,
+        target_node_tolerance: node_losses,
         ..old_map.clone()
     };
     publish(txn, &old_map, map)
@@ -163,7 +167,7 @@ pub(super) fn publish(
         let key = keys::slot_moved(slot_move.group, slot_move.index);
         rows::put(txn.table, Space::State, key, &epoch)?;
     }
-    for moves in slot_moves.chunks(MOVES_MAX) {
+    for moves in slot_moves.chunks(SLOT_MOVES_PER_FENCE_MAX) {
         txn.append_fence(&Fence::Moves {
             epoch,
             moves: moves.to_vec(),

@@ -28,7 +28,7 @@ mod users;
 
 pub use backups::{backup_series, backups, last_backup_before_restore, reset_series_after_restore};
 pub use config::{
-    cluster_config, config_page, config_slots, config_updates, update_cluster_config,
+    cluster_config, cluster_config_from_base, config_page, config_updates, key_slots_batch,
 };
 pub use fences::{pending_fences, resume_fences};
 pub use growth::{rebalance_rate, removed_ids, was_removed};
@@ -125,12 +125,12 @@ pub struct ClusterOverview {
 
 /// Returns the cluster's identity, leases and fence progress.
 pub fn cluster_overview(table: &dyn Table) -> Result<ClusterOverview, TableError> {
-    let object_groups: Vec<MetaGroupId> = (1..=splitting::group_count(table)?)
+    let object_groups: Vec<MetaGroupId> = (1..=splitting::object_group_count(table)?)
         .map(MetaGroupId)
         .collect();
-    let last_fence = Counters::load(table)?.fence;
+    let last_fence = Counters::load(table)?.last_fence_number;
     let read_last_committed =
-        |&group: &MetaGroupId| Ok((group, fences::last_committed(table, group)?));
+        |&group: &MetaGroupId| Ok((group, fences::last_committed_fence(table, group)?));
     let committed_fences = object_groups
         .iter()
         .map(read_last_committed)
@@ -180,7 +180,7 @@ struct ClusterTxn<'a> {
     table: &'a mut dyn TableMut,
     counters: Counters,
     awaited_fence: u64,
-    level: Level,
+    cluster_feature_level: Level,
     /// Keys of the config entries written since the config version was last incremented.
     changed_keys: BTreeSet<ConfigKey>,
 }
@@ -192,7 +192,7 @@ impl<'a> ClusterTxn<'a> {
             table,
             counters,
             awaited_fence: 0,
-            level: feature_level,
+            cluster_feature_level: feature_level,
             changed_keys: BTreeSet::new(),
         })
     }
@@ -226,7 +226,7 @@ impl<'a> ClusterTxn<'a> {
                 nodes::set_node_state(self, *node, *state)
             }
             ClusterCommand::PoisonDisk { disk } => nodes::poison_disk(self, *disk),
-            ClusterCommand::BuildGroups { count } => map::build_groups(self, *count),
+            ClusterCommand::BuildGroups { count } => map::create_placement_groups(self, *count),
             ClusterCommand::CreateBucket {
                 name,
                 owner,
@@ -241,7 +241,9 @@ impl<'a> ClusterTxn<'a> {
             ClusterCommand::ChangeBucket { bucket, change } => {
                 buckets::change_settings(self, *bucket, change)
             }
-            ClusterCommand::ChangeIdentities { change } => identities::change(self, change),
+            ClusterCommand::ChangeIdentities { change } => {
+                identities::apply_identity_change(self, change)
+            }
             ClusterCommand::DistributeQuota {
                 bucket,
                 quota,
@@ -249,12 +251,12 @@ impl<'a> ClusterTxn<'a> {
                 shares,
             } => buckets::allocate_quota(self, *bucket, *quota, *revision, shares),
             ClusterCommand::SetTime { now_ms } => settings::set_time(self, *now_ms),
-            ClusterCommand::CloseBucket { bucket } => buckets::close(self, *bucket),
+            ClusterCommand::CloseBucket { bucket } => buckets::close_for_removal(self, *bucket),
             ClusterCommand::FinishCloseBucket {
                 bucket,
                 round,
                 is_empty,
-            } => buckets::finish_close(self, *bucket, *round, *is_empty),
+            } => buckets::remove_or_reopen(self, *bucket, *round, *is_empty),
             ClusterCommand::PutUser { user } => self.put_user(user),
             ClusterCommand::RemoveUser { access_key } => self.remove_user(access_key),
             ClusterCommand::GrantLease { holder } => self.grant_lease(holder),
@@ -277,30 +279,30 @@ impl<'a> ClusterTxn<'a> {
             }
             ClusterCommand::FinishBackup { backup } => backups::finish(self, backup),
             ClusterCommand::StartFullBackup { last_known_number } => {
-                backups::start_full(self, *last_known_number)
+                backups::start_full_backup(self, *last_known_number)
             }
             ClusterCommand::FinishSeriesBackup(finished_backup) => {
                 backups::finish_in_series(self, finished_backup)
             }
             ClusterCommand::Scrub => self.request_scrub(),
             ClusterCommand::AdmitNodes { nodes } => growth::admit_nodes(self, nodes),
-            ClusterCommand::DrainNode { node } => growth::drain(self, *node),
+            ClusterCommand::DrainNode { node } => growth::drain_node(self, *node),
             ClusterCommand::ReplaceNode { from, to } => growth::replace(self, *from, *to),
             ClusterCommand::RemoveNode { node } => growth::remove(self, *node),
             ClusterCommand::MoveSlots { epoch, moves } => growth::move_slots(self, *epoch, moves),
-            ClusterCommand::CloseNode { node } => growth::close(self, *node),
+            ClusterCommand::CloseNodeToWrites { node } => growth::prepare_node_removal(self, *node),
             ClusterCommand::SetRebalanceRate { rate } => growth::set_rebalance_rate(self, rate),
             ClusterCommand::SplitGroup { group } => splitting::start(self, *group),
-            ClusterCommand::GroupCopied {
+            ClusterCommand::ReportSplitCopy {
                 group,
                 replica,
                 has_copy,
             } => splitting::set_has_copy(self, *group, *replica, *has_copy),
             ClusterCommand::DivideGroup { group, voters } => {
-                splitting::divide(self, *group, voters)
+                splitting::divide_key_slots(self, *group, voters)
             }
             ClusterCommand::SplitDone { group } => splitting::finish(self, *group),
-            ClusterCommand::CancelSplit => splitting::cancel(self),
+            ClusterCommand::CancelSplit => splitting::cancel_split(self),
             ClusterCommand::SetSplitThreshold { objects } => {
                 splitting::set_split_threshold(self, *objects)
             }
@@ -312,11 +314,11 @@ impl<'a> ClusterTxn<'a> {
                 replicas,
                 membership_index,
             } => locations::record_location(self, *group, replicas, *membership_index),
-            ClusterCommand::CancelMove => moving::cancel(self),
+            ClusterCommand::CancelGroupMove => moving::cancel_move(self),
             ClusterCommand::SpreadGroups { is_enabled } => {
                 locations::set_auto_spread(self, *is_enabled)
             }
-            ClusterCommand::SetNodeLosses { node_losses } => {
+            ClusterCommand::SetToleratedNodeLosses { node_losses } => {
                 map::set_node_losses(self, *node_losses)
             }
         }
@@ -345,10 +347,10 @@ impl<'a> ClusterTxn<'a> {
         rows::put(
             self.table,
             Space::State,
-            keys::state(tag::IDENTITY),
+            keys::state(tag::CLUSTER_IDENTITY),
             &identity,
         )?;
-        self.append_fence(&Fence::Slots(identity.slots()))?;
+        self.append_fence(&Fence::KeySlotOwners(identity.initial_key_slot_owners()))?;
         self.changed_keys.insert(ConfigKey::Slots);
         if let Some(user) = root_user {
             self.save_user(user)?;
@@ -360,17 +362,17 @@ impl<'a> ClusterTxn<'a> {
     /// Raises the feature level. Also bumps the config version, because processes learn the new
     /// level when they refresh the config.
     fn raise_level(&mut self, level: Level) -> Result<ClusterReply, TableError> {
-        if level > self.level {
+        if level > self.cluster_feature_level {
             let was_tracking_entries = self.tracks_config_entries();
-            self.level = level;
+            self.cluster_feature_level = level;
             rows::put(self.table, Space::State, keys::state(tag::LEVEL), &level)?;
             if self.tracks_config_entries() && !was_tracking_entries {
                 self.init_entry_count()?;
-                buckets::index_all(self)?;
+                buckets::add_all_to_id_index(self)?;
             }
             if ClusterIdentity::load(self.table)?.is_some() {
                 self.bump_config_version()?;
-                let _map_reply = map::apply_level(self)?;
+                let _map_reply = map::on_feature_level_raised(self)?;
             }
         }
         Ok(Ok(ClusterSuccess::Done))
@@ -446,12 +448,12 @@ impl<'a> ClusterTxn<'a> {
 
     /// Appends a fence. The command's reply is held back until all groups have committed the fence.
     fn append_fence(&mut self, fence: &Fence) -> Result<(), TableError> {
-        self.counters.fence += 1;
-        self.awaited_fence = self.counters.fence;
+        self.counters.last_fence_number += 1;
+        self.awaited_fence = self.counters.last_fence_number;
         rows::put(
             self.table,
             Space::State,
-            keys::state_number(tag::FENCE, self.counters.fence),
+            keys::state_number(tag::FENCE, self.counters.last_fence_number),
             fence,
         )
     }
@@ -459,8 +461,8 @@ impl<'a> ClusterTxn<'a> {
     /// Records a reply for deduplication. Evicts the oldest reply if more than
     /// `RECORDED_REPLIES_MAX` are stored.
     fn record_reply(&mut self, id: CommandId, outcome: &ClusterOutcome) -> Result<(), TableError> {
-        let reply_number = self.counters.replies;
-        self.counters.replies += 1;
+        let reply_number = self.counters.recorded_reply_count;
+        self.counters.recorded_reply_count += 1;
         rows::put(self.table, Space::Replies, keys::command(id), outcome)?;
         self.table.put(
             Space::State,
@@ -490,10 +492,10 @@ struct ClusterIdentity {
 
 impl ClusterIdentity {
     fn load(table: &dyn Table) -> Result<Option<Self>, TableError> {
-        rows::get(table, Space::State, &keys::state(tag::IDENTITY))
+        rows::get(table, Space::State, &keys::state(tag::CLUSTER_IDENTITY))
     }
     /// Returns the initial round-robin assignment of key slots to groups.
-    fn slots(&self) -> Vec<MetaGroupId> {
+    fn initial_key_slot_owners(&self) -> Vec<MetaGroupId> {
         (0..KEY_SLOTS)
             .map(|slot| MetaGroupId(slot % self.index_groups + 1))
             .collect()
@@ -506,9 +508,9 @@ struct Counters {
     config: ConfigVersion,
     bucket: u64,
     lease: u64,
-    fence: u64,
-    closing_round: u64,
-    replies: u64,
+    last_fence_number: u64,
+    last_bucket_closing_round: u64,
+    recorded_reply_count: u64,
 }
 
 impl Counters {

@@ -27,7 +27,7 @@ pub(super) fn start(
         location.replicas.contains(&source_replica)
             && !location.replicas.contains(&destination_replica)
     };
-    let group_exists = (1..=splitting::group_count(txn.table)?).contains(&group.0);
+    let group_exists = (1..=splitting::object_group_count(txn.table)?).contains(&group.0);
     if !group_exists
         || source_replica == destination_replica
         || !locations.groups.get(&group).is_none_or(can_move)
@@ -45,7 +45,7 @@ pub(super) fn start(
 
 /// Marks the move in progress as cancelled. The move ends when the group's voters are next
 /// recorded.
-pub(super) fn cancel(txn: &mut ClusterTxn<'_>) -> Result<ClusterReply, TableError> {
+pub(super) fn cancel_move(txn: &mut ClusterTxn<'_>) -> Result<ClusterReply, TableError> {
     let mut locations = locations(txn.table)?.unwrap_or_default();
     let Some(current_move) = &mut locations.current_move else {
         return Ok(Err(ClusterRejection::NoMoveToCancel));

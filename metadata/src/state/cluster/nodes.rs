@@ -1,10 +1,10 @@
 //! Registration and state changes of nodes and their disks.
 
-use super::map::{load, plan_groups, publish, supports_gradual_moves};
+use super::map::{load, publish, replan_placement_groups, supports_gradual_moves};
 use super::{ClusterTxn, growth, replaced};
 use crate::table::TableError;
 use tenfour_metadata_client::api::cluster::{ClusterRejection, ClusterReply};
-use tenfour_placement::{Disk, DiskState, Node, NodeState, return_slots};
+use tenfour_placement::{Disk, DiskState, Node, NodeState, move_slots_back_to_node};
 use tenfour_types::{DiskId, NodeId};
 
 /// Registers a node and its disks. A node that is marked out stays out until an operator brings it
@@ -19,10 +19,10 @@ pub(super) fn register(
     disks: &[(DiskId, u32)],
 ) -> Result<ClusterReply, TableError> {
     if growth::was_removed(txn.table, node_id, disks)? {
-        return Ok(Err(ClusterRejection::WasRemoved));
+        return Ok(Err(ClusterRejection::IdWasRemoved));
     }
     let old_map = load(txn.table)?;
-    let admits_new_disks = old_map.groups.is_empty() || !supports_gradual_moves(txn)?;
+    let admits_new_disks_immediately = old_map.groups.is_empty() || !supports_gradual_moves(txn)?;
     let mut map = old_map.clone();
     let node = map.nodes.entry(node_id).or_insert_with(|| Node {
         endpoints: Vec::new(),
@@ -39,7 +39,7 @@ pub(super) fn register(
     for &(disk_id, weight) in disks {
         let disk = map.disks.entry(disk_id).or_insert_with(|| {
             new_disks.push(disk_id);
-            let state = if admits_new_disks {
+            let state = if admits_new_disks_immediately {
                 DiskState::Up
             } else {
                 DiskState::Held
@@ -51,7 +51,7 @@ pub(super) fn register(
             }
         });
         if disk.node != node_id {
-            return Ok(Err(ClusterRejection::DiskRejected(disk_id)));
+            return Ok(Err(ClusterRejection::UnknownOrForeignDisk(disk_id)));
         }
         if disk.state != DiskState::Poisoned {
             disk.weight = weight.max(1);
@@ -71,7 +71,7 @@ pub(super) fn register(
             }
         }
     }
-    map.groups = plan_groups(txn, &map, needs_rebalance)?;
+    map.groups = replan_placement_groups(txn, &map, needs_rebalance)?;
     publish(txn, &old_map, map)
 }
 
@@ -89,9 +89,9 @@ pub(super) fn set_node_state(
     let is_back_in_service = previous_state == NodeState::Out && state != NodeState::Out;
     map.groups = if is_back_in_service && supports_gradual_moves(txn)? {
         growth::reopen_nodes(txn, &old_map, &[node_id])?;
-        return_slots(&map, node_id)
+        move_slots_back_to_node(&map, node_id)
     } else {
-        plan_groups(
+        replan_placement_groups(
             txn,
             &map,
             previous_state != state && (is_back_in_service || state == NodeState::Out),
@@ -107,9 +107,9 @@ pub(super) fn poison_disk(
     let old_map = load(txn.table)?;
     let mut map = old_map.clone();
     let Some(disk) = map.disks.get_mut(&disk_id) else {
-        return Ok(Err(ClusterRejection::DiskRejected(disk_id)));
+        return Ok(Err(ClusterRejection::UnknownOrForeignDisk(disk_id)));
     };
     disk.state = DiskState::Poisoned;
-    map.groups = plan_groups(txn, &map, true)?;
+    map.groups = replan_placement_groups(txn, &map, true)?;
     publish(txn, &old_map, map)
 }

@@ -9,14 +9,14 @@ use crate::table::{Space, Table, TableError};
 use serde::{Deserialize, Serialize};
 use tenfour_metadata_client::api::cluster::{BucketSettings, ClusterRejection, User};
 use tenfour_types::limits::{
-    BUCKET_ALLOWANCE_BYTES, OWNER_SETTINGS_BYTES_MAX, ROOT_SETTINGS_BYTES_MAX,
+    BUCKET_SETTINGS_EXEMPT_BYTES, OWNER_SETTINGS_BYTES_MAX, ROOT_SETTINGS_BYTES_MAX,
 };
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(super) struct OwnerUsage {
     pub(super) buckets: u64,
     /// Total size of the buckets' settings, counting for each bucket only the bytes beyond
-    /// `BUCKET_ALLOWANCE_BYTES`.
+    /// `BUCKET_SETTINGS_EXEMPT_BYTES`.
     settings_bytes: u64,
 }
 
@@ -26,7 +26,7 @@ impl OwnerUsage {
             buckets: 1,
             settings_bytes: settings
                 .size_limited_bytes()
-                .saturating_sub(BUCKET_ALLOWANCE_BYTES) as u64,
+                .saturating_sub(BUCKET_SETTINGS_EXEMPT_BYTES) as u64,
         }
     }
 }
@@ -42,7 +42,7 @@ pub(super) fn usage(table: &dyn Table, owner: &str) -> Result<OwnerUsage, TableE
 
 /// Rejects the change of one bucket's usage from `old_usage` to `new_usage` if it would raise the
 /// total size of the owner's bucket settings above the limit. Does not check the bucket count.
-pub(super) fn check(
+pub(super) fn check_settings_limit(
     table: &dyn Table,
     owner: &str,
     old_usage: OwnerUsage,
@@ -69,7 +69,7 @@ pub(super) fn check(
 }
 
 /// Records that the usage of one bucket of `owner` changed from `old_usage` to `new_usage`.
-pub(super) fn record(
+pub(super) fn update_owner_usage(
     txn: &mut ClusterTxn<'_>,
     owner: &str,
     old_usage: OwnerUsage,

@@ -13,7 +13,7 @@ use tenfour_types::{DiskId, NodeId};
 
 /// The lowest automatically assigned disk id. Lower ids are reserved for ids that operators
 /// configure.
-pub(super) const FIRST_ASSIGNED_ID: DiskId = DiskId(1_000_000);
+pub(super) const FIRST_REPLACEMENT_DISK_ID: DiskId = DiskId(1_000_000);
 
 /// Returns the id for the replacement of a lost disk, allocating one if needed. If the disk was
 /// already replaced, follows the chain of replacements and returns the id that replaces the newest
@@ -25,7 +25,7 @@ pub(super) fn assign_replacement_id(
 ) -> Result<ClusterReply, TableError> {
     let map = map::load(txn.table)?;
     if map.node_of(lost_disk) != Some(node) {
-        return Ok(Err(ClusterRejection::DiskRejected(lost_disk)));
+        return Ok(Err(ClusterRejection::UnknownOrForeignDisk(lost_disk)));
     }
     let mut newest_disk_in_chain = lost_disk;
     while let Some(next_id) = rows::get::<DiskId>(
@@ -38,7 +38,7 @@ pub(super) fn assign_replacement_id(
         }
         newest_disk_in_chain = next_id;
     }
-    let mut next_id = FIRST_ASSIGNED_ID;
+    let mut next_id = FIRST_REPLACEMENT_DISK_ID;
     for_each_row(txn.table, tag::REPLACED_DISK, |_, assigned_id: DiskId| {
         next_id = next_id.max(DiskId(assigned_id.0.saturating_add(1)));
         Ok(())

@@ -25,14 +25,14 @@ const ID_GAP: u64 = 1 << 32;
 /// Upper bound on the ids allocated per second. Counters other than the backup number
 /// are raised to at least the Unix time multiplied by this rate. If the same state is restored
 /// twice, the second restore thus starts above all ids that were allocated after the first restore.
-const IDS_PER_SECOND: u64 = 1 << 16;
+const IDS_PER_SECOND_MAX: u64 = 1 << 16;
 /// Amount by which lease ids skip ahead. Smaller than `ID_GAP`, because stripe ids store only 48
 /// bits of a lease id.
-const LEASE_GAP: u64 = 1 << 24;
+const LEASE_ID_GAP: u64 = 1 << 24;
 
 /// Amount by which backup numbers skip ahead. It is small, because backups are minutes apart and
 /// the numbers should stay readable for operators.
-const BACKUP_GAP: u64 = 1000;
+const BACKUP_NUMBER_GAP: u64 = 1000;
 
 /// Prepares restored tables for use. `backup` is the backup that the tables were loaded from, or
 /// `None` if the source was a surviving replica. `now_s` is in seconds since the Unix epoch.
@@ -42,9 +42,11 @@ pub fn prepare_restored_state(
     backup: Option<BackupInfo>,
     now_s: u64,
 ) -> Result<(), TableError> {
-    let skip_ahead = |number: u64| (number + ID_GAP).max(now_s.saturating_mul(IDS_PER_SECOND));
+    let skip_ahead = |number: u64| (number + ID_GAP).max(now_s.saturating_mul(IDS_PER_SECOND_MAX));
     let mut stored_backups = backups::backups(table)?;
-    stored_backups.last_started = stored_backups.last_started.max(used_ids.backup);
+    stored_backups.last_started = stored_backups
+        .last_started
+        .max(used_ids.highest_backup_number);
     if let Some(backup) = backup {
         stored_backups.last_started = stored_backups.last_started.max(backup.number);
         stored_backups
@@ -52,7 +54,7 @@ pub fn prepare_restored_state(
             .retain(|retained_backup| retained_backup.number < backup.number);
         stored_backups.retained.push(backup);
     } else {
-        stored_backups.last_started += BACKUP_GAP;
+        stored_backups.last_started += BACKUP_NUMBER_GAP;
     }
     backups::save(table, &stored_backups)?;
     rows::put(
@@ -76,12 +78,12 @@ pub fn prepare_restored_state(
     }
     // Cancel any metadata group split that is still in its copying phase, because its copies were
     // lost with the replicas. A rejection only means that there is no such split.
-    let _cancel_reply = splitting::cancel(&mut txn)?;
+    let _cancel_reply = splitting::cancel_split(&mut txn)?;
     locations::reset(&mut txn);
-    let lease_counter = txn.counters.lease.max(used_ids.lease.0) + LEASE_GAP;
-    txn.counters.lease = lease_counter.max(now_s.saturating_mul(IDS_PER_SECOND));
+    let lease_counter = txn.counters.lease.max(used_ids.lease.0) + LEASE_ID_GAP;
+    txn.counters.lease = lease_counter.max(now_s.saturating_mul(IDS_PER_SECOND_MAX));
     txn.counters.bucket = skip_ahead(txn.counters.bucket);
-    txn.counters.closing_round = skip_ahead(txn.counters.closing_round);
+    txn.counters.last_bucket_closing_round = skip_ahead(txn.counters.last_bucket_closing_round);
     txn.counters.config.0 = skip_ahead(txn.counters.config.0);
     txn.bump_config_version()?;
     // Nodes remember the number of the last scrub request that they served, so skip past it.
@@ -92,7 +94,7 @@ pub fn prepare_restored_state(
         keys::state(tag::SCRUB),
         &scrub_request_number,
     )?;
-    record_replacements(&mut txn, &used_ids.disks)?;
+    record_disk_replacements(&mut txn, &used_ids.disks)?;
     let mut map = map::load(txn.table)?;
     map.epoch = Epoch(skip_ahead(map.epoch.0));
     txn.append_fence(&tenfour_metadata_client::api::index::Fence::Epoch(
@@ -109,7 +111,7 @@ pub fn prepare_restored_state(
 ///
 /// A replacement is recorded only if the node has exactly one missing disk and one new disk.
 /// Otherwise the pairing is ambiguous, because a missing disk may just be temporarily absent.
-fn record_replacements(
+fn record_disk_replacements(
     txn: &mut ClusterTxn<'_>,
     present_disks: &[(NodeId, DiskId)],
 ) -> Result<(), TableError> {
@@ -131,7 +133,7 @@ fn record_replacements(
             .filter(is_missing_on_node)
             .collect();
         let is_new =
-            |id: &DiskId| *id >= replaced::FIRST_ASSIGNED_ID && !map.disks.contains_key(id);
+            |id: &DiskId| *id >= replaced::FIRST_REPLACEMENT_DISK_ID && !map.disks.contains_key(id);
         let new_disks = present_disks
             .iter()
             .filter(|(node_id, id)| *node_id == node && is_new(id));

@@ -7,7 +7,7 @@ use crate::state::rows;
 use crate::table::{ScanControl, Space, Table, TableError};
 use tenfour_metadata_client::api::cluster::{
     BucketChange, BucketSettings, ClusterRejection, ClusterReply, ClusterSuccess, ConfigKey,
-    SETTING_BYTES_MAX,
+    LEGACY_BUCKET_SETTINGS_BYTES_MAX,
 };
 use tenfour_metadata_client::api::index::Fence;
 use tenfour_types::limits::{BUCKET_SETTINGS_BYTES_MAX, MESSAGE_BYTES_MAX};
@@ -45,7 +45,9 @@ pub(super) fn check(
     old_settings: Option<&BucketSettings>,
     new_settings: &BucketSettings,
 ) -> Result<Result<(), ClusterRejection>, TableError> {
-    if !txn.tracks_config_entries() && total_document_bytes(new_settings) > SETTING_BYTES_MAX {
+    if !txn.tracks_config_entries()
+        && total_document_bytes(new_settings) > LEGACY_BUCKET_SETTINGS_BYTES_MAX
+    {
         return Ok(Err(ClusterRejection::SettingTooLong));
     }
     if new_settings.object_lock.is_some() && new_settings.versioning != Versioning::Enabled {
@@ -66,7 +68,7 @@ pub(super) fn check(
     if new_settings.size_limited_bytes() > BUCKET_SETTINGS_BYTES_MAX {
         return Ok(Err(ClusterRejection::BucketSettingsTooLarge));
     }
-    owners::check(
+    owners::check_settings_limit(
         txn.table,
         owner,
         old_settings.map(OwnerUsage::for_bucket).unwrap_or_default(),
@@ -103,7 +105,7 @@ pub(super) fn fits_in_message(table: &dyn Table, added_bytes: usize) -> Result<b
 }
 
 /// Changes the settings of an existing bucket.
-pub(super) fn change(
+pub(super) fn apply_settings_change(
     txn: &mut ClusterTxn<'_>,
     bucket: BucketId,
     owner: &str,
@@ -136,7 +138,7 @@ pub(super) fn change(
         txn.wait_for_all_fences();
     } else {
         save(txn, bucket, &settings)?;
-        owners::record(
+        owners::update_owner_usage(
             txn,
             owner,
             OwnerUsage::for_bucket(&old_settings),

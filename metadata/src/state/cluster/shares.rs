@@ -11,11 +11,11 @@ use tenfour_metadata_client::api::index::{Fence, QuotaShare};
 use tenfour_types::{BucketId, MetaGroupId};
 
 /// Sends each group its share of an existing bucket's quota. Rejected if another distribution has
-/// happened since `revision`.
-pub(super) fn allocate(
+/// happened since `base_revision`.
+pub(super) fn distribute_quota(
     txn: &mut ClusterTxn<'_>,
     bucket: BucketId,
-    revision: u64,
+    base_revision: u64,
     shares: &[(MetaGroupId, QuotaShare)],
 ) -> Result<ClusterReply, TableError> {
     let key = keys::state_number(tag::QUOTA_SHARES_REVISION, bucket.0);
@@ -25,21 +25,21 @@ pub(super) fn allocate(
     //
     // After a split, every group must get a share. A caller that is unaware of the split would
     // otherwise leave the new group without a limit.
-    let (total_groups, was_split) = (
-        splitting::group_count(txn.table)?,
-        splitting::was_split(txn.table)?,
+    let (total_groups, has_any_group_split) = (
+        splitting::object_group_count(txn.table)?,
+        splitting::any_group_was_split(txn.table)?,
     );
     let has_share = |group| shares.iter().any(|(share_group, _)| *share_group == group);
-    if revision < stored_revision
-        || (was_split && !(1..=total_groups).map(MetaGroupId).all(has_share))
+    if base_revision < stored_revision
+        || (has_any_group_split && !(1..=total_groups).map(MetaGroupId).all(has_share))
     {
         return Ok(Err(ClusterRejection::QuotaChanged));
     }
-    let revision = revision.saturating_add(1);
-    rows::put(txn.table, Space::State, key, &revision)?;
+    let base_revision = base_revision.saturating_add(1);
+    rows::put(txn.table, Space::State, key, &base_revision)?;
     txn.append_fence(&Fence::QuotaShares {
         bucket,
-        revision,
+        revision: base_revision,
         shares: shares.to_vec(),
     })?;
     Ok(Ok(ClusterSuccess::Done))

@@ -13,7 +13,7 @@ use crate::table::{Space, Table, TableError};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use tenfour_metadata_client::api::cluster::{
-    ClusterRejection, ClusterReply, ClusterSuccess, ConfigKey, INDEX_GROUPS_MAX,
+    ClusterRejection, ClusterReply, ClusterSuccess, ConfigKey, METADATA_GROUPS_MAX,
     SPLIT_THRESHOLD_OBJECTS_DEFAULT, Split, SplitHistory, SplitPhase, Splits,
 };
 use tenfour_metadata_client::api::index::Fence;
@@ -21,9 +21,9 @@ use tenfour_types::{ConfigVersion, MetaGroupId};
 
 /// The assignment of key slots to groups. Stored only after the first split.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-struct SlotAssignment {
-    slots: Vec<MetaGroupId>,
-    grouping: SplitHistory,
+struct KeySlotAssignment {
+    group_by_key_slot: Vec<MetaGroupId>,
+    split_history: SplitHistory,
 }
 
 /// The split in progress.
@@ -32,41 +32,46 @@ struct SplitRow {
     parent: MetaGroupId,
     child: MetaGroupId,
     /// The key slots that move to the child, sorted.
-    slots: Vec<u16>,
+    moving_key_slots: Vec<u16>,
     /// Replicas whose copy of the parent group has caught up, and keeps applying the parent's log.
     replicas_with_copy: BTreeSet<u64>,
     /// Number of the fence that divided the keys between parent and child; `None` until then.
     split_fence: Option<u64>,
 }
 
-fn slot_assignment(table: &dyn Table) -> Result<SlotAssignment, TableError> {
+fn slot_assignment(table: &dyn Table) -> Result<KeySlotAssignment, TableError> {
     if let Some(assignment) = rows::get(table, Space::State, &keys::state(tag::SLOT_ASSIGNMENT))? {
         return Ok(assignment);
     }
     let slots = ClusterIdentity::load(table)?
-        .map(|identity| identity.slots())
+        .map(|identity| identity.initial_key_slot_owners())
         .unwrap_or_default();
-    Ok(SlotAssignment {
-        slots,
-        grouping: SplitHistory::default(),
+    Ok(KeySlotAssignment {
+        group_by_key_slot: slots,
+        split_history: SplitHistory::default(),
     })
 }
 
 /// Returns the metadata group of each key slot, and the groups' split history.
-pub(super) fn slots(table: &dyn Table) -> Result<(Vec<MetaGroupId>, SplitHistory), TableError> {
-    let SlotAssignment { slots, grouping } = slot_assignment(table)?;
+pub(super) fn key_slot_owners_and_split_history(
+    table: &dyn Table,
+) -> Result<(Vec<MetaGroupId>, SplitHistory), TableError> {
+    let KeySlotAssignment {
+        group_by_key_slot: slots,
+        split_history: grouping,
+    } = slot_assignment(table)?;
     Ok((slots, grouping))
 }
 
 /// Returns the number of metadata groups other than group 0. They are numbered from 1 without gaps.
-pub(super) fn group_count(table: &dyn Table) -> Result<u16, TableError> {
+pub(super) fn object_group_count(table: &dyn Table) -> Result<u16, TableError> {
     let initial_count = ClusterIdentity::load(table)?.map_or(0, |identity| identity.index_groups);
-    Ok(initial_count + slot_assignment(table)?.grouping.parents.len() as u16)
+    Ok(initial_count + slot_assignment(table)?.split_history.parents.len() as u16)
 }
 
 /// Whether any group has ever been split.
-pub(super) fn was_split(table: &dyn Table) -> Result<bool, TableError> {
-    Ok(!slot_assignment(table)?.grouping.parents.is_empty())
+pub(super) fn any_group_was_split(table: &dyn Table) -> Result<bool, TableError> {
+    Ok(!slot_assignment(table)?.split_history.parents.is_empty())
 }
 
 fn current_split(table: &dyn Table) -> Result<Option<SplitRow>, TableError> {
@@ -80,9 +85,9 @@ fn save(txn: &mut ClusterTxn<'_>, row: &SplitRow) -> Result<ClusterReply, TableE
 
 /// Returns the split in progress and the threshold for automatic splits.
 pub fn splits(table: &dyn Table) -> Result<Splits, TableError> {
-    let configured_objects_max: Option<u64> =
-        rows::get(table, Space::State, &keys::state(tag::OBJECTS_MAX))?;
-    let objects_max = Some(configured_objects_max.unwrap_or(SPLIT_THRESHOLD_OBJECTS_DEFAULT))
+    let configured_split_threshold: Option<u64> =
+        rows::get(table, Space::State, &keys::state(tag::SPLIT_THRESHOLD))?;
+    let objects_max = Some(configured_split_threshold.unwrap_or(SPLIT_THRESHOLD_OBJECTS_DEFAULT))
         .filter(|limit| *limit > 0);
     let Some(SplitRow {
         parent,
@@ -98,7 +103,7 @@ pub fn splits(table: &dyn Table) -> Result<Splits, TableError> {
         });
     };
     let child_committed_fence: Option<u64> =
-        rows::get(table, Space::State, &keys::fence_done(child))?;
+        rows::get(table, Space::State, &keys::last_committed_fence(child))?;
     let phase = match split_fence {
         None => SplitPhase::Copying,
         // The child has committed a fence that follows the split fence. This proves that a majority
@@ -124,9 +129,14 @@ pub(super) fn start(
     if let Some(row) = current_split(txn.table)? {
         return Ok(Err(ClusterRejection::SplitInProgress(row.parent)));
     }
-    let (current_group_count, SlotAssignment { slots, .. }) =
-        (group_count(txn.table)?, slot_assignment(txn.table)?);
-    if current_group_count >= INDEX_GROUPS_MAX {
+    let (
+        current_group_count,
+        KeySlotAssignment {
+            group_by_key_slot: slots,
+            ..
+        },
+    ) = (object_group_count(txn.table)?, slot_assignment(txn.table)?);
+    if current_group_count >= METADATA_GROUPS_MAX {
         return Ok(Err(ClusterRejection::InvalidGroupCount));
     }
     let parent_slots = (0..)
@@ -144,12 +154,12 @@ pub(super) fn start(
     txn.append_fence(&Fence::SplitStarted {
         parent,
         child,
-        slots: moved_slots.clone(),
+        moving_key_slots: moved_slots.clone(),
     })?;
     let row = SplitRow {
         parent,
         child,
-        slots: moved_slots,
+        moving_key_slots: moved_slots,
         replicas_with_copy: BTreeSet::new(),
         split_fence: None,
     };
@@ -184,7 +194,7 @@ fn cancellable_split(
 
 /// Transfers half of the parent's key slots to the child. Does nothing unless all of the parent's
 /// `voters` have a copy.
-pub(super) fn divide(
+pub(super) fn divide_key_slots(
     txn: &mut ClusterTxn<'_>,
     child: MetaGroupId,
     voters: &BTreeSet<u64>,
@@ -196,28 +206,28 @@ pub(super) fn divide(
         return Ok(Ok(ClusterSuccess::Done));
     };
     let mut assignment = slot_assignment(txn.table)?;
-    for (slot, group) in (0..).zip(&mut assignment.slots) {
-        if row.slots.binary_search(&slot).is_ok() {
+    for (slot, group) in (0..).zip(&mut assignment.group_by_key_slot) {
+        if row.moving_key_slots.binary_search(&slot).is_ok() {
             *group = child;
         }
     }
     let split_version = ConfigVersion(txn.counters.config.0 + 1);
-    assignment.grouping.last_split_version = split_version;
-    assignment.grouping.parents.insert(child, row.parent);
-    let (parent, slots) = (row.parent, assignment.slots.clone());
+    assignment.split_history.last_split_version = split_version;
+    assignment.split_history.parents.insert(child, row.parent);
+    let (parent, slots) = (row.parent, assignment.group_by_key_slot.clone());
     txn.append_fence(&Fence::Split {
         parent,
         child,
-        slots,
+        key_slot_owners: slots,
         config_version: split_version,
     })?;
     // The child starts with the parent's state as of this fence.
-    row.split_fence = Some(txn.counters.fence);
+    row.split_fence = Some(txn.counters.last_fence_number);
     rows::put(
         txn.table,
         Space::State,
-        keys::fence_done(child),
-        &txn.counters.fence,
+        keys::last_committed_fence(child),
+        &txn.counters.last_fence_number,
     )?;
     txn.set_entry(ConfigKey::Slots, Some(&assignment))?;
     locations::inherit_parent_location(txn, parent, child)?;
@@ -241,7 +251,7 @@ pub(super) fn finish(
 }
 
 /// Cancels a split that has not divided the key slots yet.
-pub(super) fn cancel(txn: &mut ClusterTxn<'_>) -> Result<ClusterReply, TableError> {
+pub(super) fn cancel_split(txn: &mut ClusterTxn<'_>) -> Result<ClusterReply, TableError> {
     let Some(row) = current_split(txn.table)?.filter(|row| row.split_fence.is_none()) else {
         return Ok(Err(ClusterRejection::NoSplitToCancel));
     };
@@ -254,18 +264,18 @@ pub(super) fn cancel(txn: &mut ClusterTxn<'_>) -> Result<ClusterReply, TableErro
 /// `None` restores the default.
 pub(super) fn set_split_threshold(
     txn: &mut ClusterTxn<'_>,
-    objects_max: Option<u64>,
+    threshold_objects: Option<u64>,
 ) -> Result<ClusterReply, TableError> {
-    match objects_max {
-        Some(objects_max) => rows::put(
+    match threshold_objects {
+        Some(threshold_objects) => rows::put(
             txn.table,
             Space::State,
-            keys::state(tag::OBJECTS_MAX),
-            &objects_max,
+            keys::state(tag::SPLIT_THRESHOLD),
+            &threshold_objects,
         )?,
         None => txn
             .table
-            .remove(Space::State, &keys::state(tag::OBJECTS_MAX)),
+            .remove(Space::State, &keys::state(tag::SPLIT_THRESHOLD)),
     }
     Ok(Ok(ClusterSuccess::Done))
 }

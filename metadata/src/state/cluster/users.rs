@@ -4,7 +4,7 @@ use super::{ClusterTxn, buckets, for_each_row, identities, owners};
 use crate::state::keys::{self, tag};
 use crate::table::{Space, TableError};
 use tenfour_metadata_client::api::cluster::{
-    ClusterRejection, ClusterReply, ClusterSuccess, ConfigKey, IDENTITY_BYTES_MAX, User,
+    ClusterRejection, ClusterReply, ClusterSuccess, ConfigKey, IAM_DOCUMENT_BYTES_MAX, User,
 };
 use tenfour_types::limits::ACCESS_KEY_BYTES_MAX;
 
@@ -37,7 +37,7 @@ impl ClusterTxn<'_> {
         }
         let max_bytes = existing_row
             .map_or(0, |row| row.len())
-            .max(IDENTITY_BYTES_MAX);
+            .max(IAM_DOCUMENT_BYTES_MAX);
         if self.tracks_config_entries()
             && user.secret_key.len() + user.display_name.len() > max_bytes
         {
@@ -58,13 +58,16 @@ impl ClusterTxn<'_> {
         {
             return Ok(Err(ClusterRejection::NoSuchUser));
         }
-        self.delete_user_rows(access_key)?;
+        self.delete_user_and_transfer_buckets(access_key)?;
         identities::on_access_keys_changed(self)?;
         self.bump_config_version()?;
         Ok(Ok(ClusterSuccess::Done))
     }
 
-    pub(super) fn delete_user_rows(&mut self, access_key: &str) -> Result<(), TableError> {
+    pub(super) fn delete_user_and_transfer_buckets(
+        &mut self,
+        access_key: &str,
+    ) -> Result<(), TableError> {
         self.remove_entry(ConfigKey::User(access_key.to_owned()))?;
         identities::remove_quota(self, access_key)?;
         if self.tracks_config_entries() && owners::usage(self.table, access_key)?.buckets == 0 {

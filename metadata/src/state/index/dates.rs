@@ -33,7 +33,7 @@ pub(in crate::state) fn clamp_timestamps(
             new_version,
             ..
         }
-        | IndexCommand::CompleteVersion {
+        | IndexCommand::CompleteVersionedUpload {
             manifest,
             new_version,
             ..
@@ -67,7 +67,7 @@ fn timestamp_of(command: &IndexCommand) -> Option<u64> {
         IndexCommand::PutObject { manifest, .. }
         | IndexCommand::PutVersion { manifest, .. }
         | IndexCommand::CompleteUpload { manifest, .. }
-        | IndexCommand::CompleteVersion { manifest, .. } => Some(manifest.modified_ms),
+        | IndexCommand::CompleteVersionedUpload { manifest, .. } => Some(manifest.modified_ms),
         IndexCommand::CreateUpload {
             created_ms: timestamp_ms,
             ..

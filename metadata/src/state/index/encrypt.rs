@@ -7,17 +7,17 @@
 
 use super::query::part_row;
 use super::versions::{self, FoundVersion};
-use super::{IndexTxn, check_bucket_and_key, malformed, reject, stripes};
+use super::{ObjectGroupTxn, check_bucket_and_key, malformed, reject, stripes};
 use crate::state::keys;
 use crate::state::rows::{self, LeaseRow};
 use crate::table::{Space, TableError};
 use tenfour_metadata_client::api::index::{
-    EncryptedCopy, IndexDone, IndexRejection, IndexReply, Part,
+    EncryptedCopy, IndexRejection, IndexReply, IndexSuccess, Part,
 };
 use tenfour_types::{Body, BucketId, CommandId, Extent, ObjectKey, PartRef, UploadId, VersionRef};
 
-pub(super) fn encrypt(
-    txn: &mut IndexTxn<'_>,
+pub(super) fn switch_to_encrypted_copy(
+    txn: &mut ObjectGroupTxn<'_>,
     command_id: CommandId,
     lease: &LeaseRow,
     object: (BucketId, &ObjectKey),
@@ -39,7 +39,7 @@ pub(super) fn encrypt(
         row: old_row,
         is_current,
     } = source_version;
-    let validated_stripes = reject!(stripes::check(
+    let validated_stripes = reject!(stripes::validate_stripes(
         txn,
         command_id,
         lease,
@@ -56,10 +56,10 @@ pub(super) fn encrypt(
         // The old part rows are released with the old manifest, so store the new rows under a new
         // upload id.
         Body::Parts { upload, parts } => {
-            for (part_ref, extents) in parts
-                .iter()
-                .zip(reject!(split_by_part(&encrypted_copy.extents, parts)))
-            {
+            for (part_ref, extents) in parts.iter().zip(reject!(group_extents_by_part(
+                &encrypted_copy.extents,
+                parts
+            ))) {
                 let part = Part {
                     extents,
                     ..part_row(txn.table, *upload, part_ref)?
@@ -77,10 +77,10 @@ pub(super) fn encrypt(
     validated_stripes.write(txn.table)?;
     new_row.put(txn.table, new_row.row_key(object, is_current))?;
     versions::queue_version_release(txn, command_id, object, old_row)?;
-    Ok(Ok(IndexDone::Done))
+    Ok(Ok(IndexSuccess::Done))
 }
 
-fn split_by_part(
+fn group_extents_by_part(
     extents: &[Extent],
     parts: &[PartRef],
 ) -> Result<Vec<Vec<Extent>>, IndexRejection> {

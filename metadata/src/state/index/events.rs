@@ -4,14 +4,14 @@
 //! Each notification target (a destination for events) has its own bounded backlog. If the backlog
 //! fills up, new events for that target are dropped and counted; other targets are unaffected.
 
-use super::IndexTxn;
+use super::ObjectGroupTxn;
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{ScanControl, Space, Table, TableError, TableMut};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tenfour_metadata_client::api::index::{
-    Backlog, Event, EventNotification, EventPage, IndexDone, IndexReply,
+    Event, EventBacklog, EventNotification, EventPage, IndexReply, IndexSuccess,
 };
 use tenfour_types::{Attributes, BucketId, Manifest, ObjectKey};
 
@@ -29,22 +29,27 @@ const ERROR_CHARS_MAX: usize = 500;
 struct EventOutbox {
     /// Sequence number to assign to the next event.
     next_event_number: u64,
-    backlogs: BTreeMap<String, Backlog>,
+    backlogs: BTreeMap<String, EventBacklog>,
 }
 
 impl EventOutbox {
     fn load(table: &dyn Table) -> Result<Self, TableError> {
-        Ok(rows::get(table, Space::State, &keys::state(tag::OUTBOX))?.unwrap_or_default())
+        Ok(rows::get(table, Space::State, &keys::state(tag::EVENT_OUTBOX))?.unwrap_or_default())
     }
-    fn save(&self, txn: &mut IndexTxn<'_>) -> Result<(), TableError> {
-        rows::put(txn.table, Space::State, keys::state(tag::OUTBOX), self)
+    fn save(&self, txn: &mut ObjectGroupTxn<'_>) -> Result<(), TableError> {
+        rows::put(
+            txn.table,
+            Space::State,
+            keys::state(tag::EVENT_OUTBOX),
+            self,
+        )
     }
 }
 
 /// Queues an event about an object version. If the target's backlog is full, counts the event as
 /// dropped instead.
 pub(super) fn enqueue(
-    txn: &mut IndexTxn<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
     notification: EventNotification,
     (bucket, key): (BucketId, &ObjectKey),
     attributes: &Attributes,
@@ -83,7 +88,7 @@ pub(super) fn enqueue(
 /// `dropped_numbers`, which the gateway gave up on. Removes at most
 /// `EVENTS_REMOVED_PER_COMMAND_MAX` events, and leaves the rest for the next call.
 pub(super) fn remove_events(
-    txn: &mut IndexTxn<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
     target: &str,
     end_number: u64,
     delivery_error: &str,
@@ -91,7 +96,7 @@ pub(super) fn remove_events(
 ) -> Result<IndexReply, TableError> {
     let mut outbox = EventOutbox::load(txn.table)?;
     let Some(backlog) = outbox.backlogs.get_mut(target) else {
-        return Ok(Ok(IndexDone::Done));
+        return Ok(Ok(IndexSuccess::Done));
     };
     let old_backlog = backlog.clone();
     let (start_key, end_key) = (
@@ -138,7 +143,7 @@ pub(super) fn remove_events(
     if has_changed {
         outbox.save(txn)?;
     }
-    Ok(Ok(IndexDone::Done))
+    Ok(Ok(IndexSuccess::Done))
 }
 
 /// Removes all pending events, but keeps the counter so that event numbers are not reused.
@@ -165,7 +170,7 @@ pub(super) fn clear(table: &mut dyn TableMut) -> Result<(), TableError> {
             next_event_number,
             backlogs: BTreeMap::new(),
         };
-        rows::put(table, Space::State, keys::state(tag::OUTBOX), &outbox)?;
+        rows::put(table, Space::State, keys::state(tag::EVENT_OUTBOX), &outbox)?;
     }
     Ok(())
 }

@@ -3,63 +3,70 @@
 //! finished. Neither ever moves the group's state backwards.
 
 use super::release::{advance_release_floor, queue_release};
-use super::{IndexTxn, dates, lease_row, malformed, pins, reject, slots, split, usage};
+use super::{ObjectGroupTxn, dates, lease_row, malformed, pins, reject, slots, split, usage};
 use crate::state::keys::{self, tag};
-use crate::state::rows::{self, BucketFence, LeaseRow, ReleaseItem};
+use crate::state::rows::{self, BucketClosedState, LeaseRow, ReleaseItem};
 use crate::table::{ScanControl, Space, TableError};
 use tenfour_metadata_client::api::index::{
-    Fence, IndexDone, IndexRejection, IndexReply, SlotMove, Watermark,
+    Fence, IndexRejection, IndexReply, IndexSuccess, SlotMove, Watermark,
 };
 use tenfour_types::{CommandId, ConfigVersion, Epoch, LeaseId};
 
 /// Maximum number of recorded replies that one watermark command deletes. The next watermark
 /// command deletes the rest.
-const REPLIES_PRUNED_MAX: usize = 8192;
+const REPLIES_PRUNED_PER_COMMAND_MAX: usize = 8192;
 /// Number of most recently ended leases whose recorded replies are kept. If a stalled gateway's
 /// lease ended before these, the gateway can no longer learn the outcome of its commands.
-const ENDED_LEASES_MAX: usize = 64;
+const RETAINED_ENDED_LEASES_MAX: usize = 64;
 /// Number of cluster map epochs whose placement group slot moves are kept. They are needed to
 /// accept commits whose shards were written under an older map.
-const MOVE_EPOCHS_MAX: usize = 256;
+const RETAINED_MOVE_EPOCHS_MAX: usize = 256;
 
 /// Applies a fence. Fences must arrive in order and without gaps; duplicates are ignored.
 pub(super) fn apply(
-    txn: &mut IndexTxn<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
     fence_number: u64,
     fence: &Fence,
 ) -> Result<IndexReply, TableError> {
     if fence_number <= txn.head.last_fence {
-        return Ok(Ok(IndexDone::Done));
+        return Ok(Ok(IndexSuccess::Done));
     }
     if fence_number != txn.head.last_fence + 1 {
         return Ok(Err(malformed(
             "the fence is out of order: an earlier fence is missing",
         )));
     }
-    if let Fence::Slots(slots) | Fence::Split { slots, .. } = fence {
-        reject!(split::check_slots(slots));
+    if let Fence::KeySlotOwners(slots)
+    | Fence::Split {
+        key_slot_owners: slots,
+        ..
+    } = fence
+    {
+        reject!(split::check_key_slot_count(slots));
     }
     txn.head.last_fence = fence_number;
     match fence {
         Fence::Config(version) => txn.head.config = txn.head.config.max(*version),
         Fence::Epoch(epoch) => txn.head.epoch = txn.head.epoch.max(*epoch),
-        Fence::Moves { epoch, moves } => record_moves(txn, fence_number, *epoch, moves)?,
-        // `Fence::Slots` carries only the initial assignment of key slots to metadata groups, made
+        Fence::Moves { epoch, moves } => record_slot_moves(txn, fence_number, *epoch, moves)?,
+        // `Fence::KeySlotOwners` carries only the initial assignment of key slots to metadata groups, made
         // at bootstrap. Later assignments arrive with splits.
-        Fence::Slots(assignment) if slots::last_split_version(txn.table)? == ConfigVersion(0) => {
+        Fence::KeySlotOwners(assignment)
+            if slots::last_split_version(txn.table)? == ConfigVersion(0) =>
+        {
             slots::KeySlotMap::new(txn.head.group, assignment).save(txn.table);
         }
-        Fence::Slots(_) => {}
+        Fence::KeySlotOwners(_) => {}
         Fence::SplitStarted {
             parent,
             child,
-            slots,
+            moving_key_slots: slots,
         } => split::start(txn, *parent, *child, slots)?,
-        Fence::SplitCancelled { parent } => split::cancel(txn, *parent)?,
+        Fence::SplitCancelled { parent } => split::cancel_pending_split(txn, *parent)?,
         Fence::Split {
             parent: _,
             child,
-            slots,
+            key_slot_owners: slots,
             config_version,
         } => split::apply_split(txn, *child, slots, *config_version)?,
         Fence::LeaseGranted(lease) => {
@@ -82,7 +89,7 @@ pub(super) fn apply(
                 txn.table,
                 Space::State,
                 keys::bucket_fence(*bucket),
-                &BucketFence::Closed,
+                &BucketClosedState::Closed,
             )?;
         }
         Fence::BucketReopened(bucket) => {
@@ -93,15 +100,15 @@ pub(super) fn apply(
                 txn.table,
                 Space::State,
                 keys::bucket_fence(*bucket),
-                &BucketFence::Removed,
+                &BucketClosedState::Removed,
             )?;
-            usage::set_share(txn, *bucket, 0, &[])?;
+            usage::set_quota_share(txn, *bucket, 0, &[])?;
         }
         Fence::QuotaShares {
             bucket,
             revision,
             shares,
-        } => usage::set_share(txn, *bucket, *revision, shares)?,
+        } => usage::set_quota_share(txn, *bucket, *revision, shares)?,
         Fence::DisksClosed(disks) => {
             for disk in disks {
                 rows::put(txn.table, Space::State, keys::closed_disk(*disk), &())?;
@@ -122,22 +129,31 @@ pub(super) fn apply(
             )?;
         }
     }
-    if matches!(fence, Fence::LeaseEnded(_) | Fence::Split { .. }) && pins::exist(txn.table)? {
+    if matches!(fence, Fence::LeaseEnded(_) | Fence::Split { .. })
+        && pins::any_pins_exist(txn.table)?
+    {
         let id = CommandId {
             lease: LeaseId(0),
             sequence: fence_number,
         };
-        let start = keys::state(tag::PIN);
-        queue_release(txn, id, 1, ReleaseItem::StalePins { start })?;
+        let first_pin_key = keys::state(tag::PIN);
+        queue_release(
+            txn,
+            id,
+            1,
+            ReleaseItem::StalePins {
+                start: first_pin_key,
+            },
+        )?;
     }
     txn.head.save(txn.table)?;
     advance_release_floor(txn)?;
-    Ok(Ok(IndexDone::Done))
+    Ok(Ok(IndexSuccess::Done))
 }
 
 /// Advances a lease's watermark.
 pub(super) fn advance_watermark(
-    txn: &mut IndexTxn<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
     lease: LeaseId,
     new_watermark: Watermark,
 ) -> Result<IndexReply, TableError> {
@@ -161,13 +177,13 @@ pub(super) fn advance_watermark(
         rows::put(txn.table, Space::State, keys::lease(lease), &row)?;
     }
     advance_release_floor(txn)?;
-    Ok(Ok(IndexDone::Done))
+    Ok(Ok(IndexSuccess::Done))
 }
 
 /// Deletes the lease's recorded replies with sequence numbers below the watermark, and stores the
 /// progress in `row`. Returns whether `row` changed.
 fn prune_replies(
-    txn: &mut IndexTxn<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
     lease: LeaseId,
     row: &mut LeaseRow,
 ) -> Result<bool, TableError> {
@@ -180,7 +196,7 @@ fn prune_replies(
     let (end_key, mut pruned_keys) = (reply_key(end_sequence), Vec::new());
     txn.table
         .scan(Space::Replies, &reply_key(start_sequence), &mut |key, _| {
-            if key >= end_key.as_slice() || pruned_keys.len() == REPLIES_PRUNED_MAX {
+            if key >= end_key.as_slice() || pruned_keys.len() == REPLIES_PRUNED_PER_COMMAND_MAX {
                 return Ok(ScanControl::Stop);
             }
             pruned_keys.push(key.to_vec());
@@ -188,7 +204,7 @@ fn prune_replies(
         })?;
     let last_pruned_id = pruned_keys
         .last()
-        .filter(|_| pruned_keys.len() == REPLIES_PRUNED_MAX)
+        .filter(|_| pruned_keys.len() == REPLIES_PRUNED_PER_COMMAND_MAX)
         .and_then(|key| keys::parse_command(key));
     row.replies_pruned_below = last_pruned_id.map_or(end_sequence, |id| id.sequence + 1);
     for key in pruned_keys {
@@ -199,9 +215,13 @@ fn prune_replies(
 
 /// Ends a lease. Commits under this lease are rejected from now on, and its holder's reads no
 /// longer delay the release of overwritten or deleted data. Its recorded replies are kept until
-/// `ENDED_LEASES_MAX` more leases have ended, so that retries of earlier commands still get their
+/// `RETAINED_ENDED_LEASES_MAX` more leases have ended, so that retries of earlier commands still get their
 /// original outcome.
-fn end_lease(txn: &mut IndexTxn<'_>, fence_number: u64, lease: LeaseId) -> Result<(), TableError> {
+fn end_lease(
+    txn: &mut ObjectGroupTxn<'_>,
+    fence_number: u64,
+    lease: LeaseId,
+) -> Result<(), TableError> {
     let mut leases = rows::leases(txn.table)?;
     let Some(row) = leases
         .get_mut(&lease)
@@ -216,10 +236,10 @@ fn end_lease(txn: &mut IndexTxn<'_>, fence_number: u64, lease: LeaseId) -> Resul
         .filter_map(|(&lease, row)| Some((row.ended_by_fence?, lease)))
         .collect();
     ended_leases.sort_unstable();
-    // Only the newest `ENDED_LEASES_MAX` ended leases are kept. One lease has just dropped out of
+    // Only the newest `RETAINED_ENDED_LEASES_MAX` ended leases are kept. One lease has just dropped out of
     // that set, so queue it for deletion. Earlier calls have queued the older leases.
-    if ended_leases.len() > ENDED_LEASES_MAX {
-        let evicted_position = ended_leases.len() - ENDED_LEASES_MAX - 1;
+    if ended_leases.len() > RETAINED_ENDED_LEASES_MAX {
+        let evicted_position = ended_leases.len() - RETAINED_ENDED_LEASES_MAX - 1;
         for &(_, lease) in ended_leases
             .get(evicted_position..=evicted_position)
             .unwrap_or_default()
@@ -234,8 +254,8 @@ fn end_lease(txn: &mut IndexTxn<'_>, fence_number: u64, lease: LeaseId) -> Resul
     Ok(())
 }
 
-fn record_moves(
-    txn: &mut IndexTxn<'_>,
+fn record_slot_moves(
+    txn: &mut ObjectGroupTxn<'_>,
     fence_number: u64,
     epoch: Epoch,
     moves: &[SlotMove],
@@ -256,7 +276,7 @@ fn record_moves(
         return Ok(());
     }
     move_epochs.push(epoch);
-    if move_epochs.len() > MOVE_EPOCHS_MAX {
+    if move_epochs.len() > RETAINED_MOVE_EPOCHS_MAX {
         let oldest_epoch = move_epochs.remove(0);
         txn.head.oldest_accepted_epoch = oldest_epoch;
         let id = CommandId {

@@ -2,23 +2,23 @@
 //! [tombstones](super::tombstones), querying the import state of keys, and recording progress.
 
 use super::tombstones::{self, Tombstone};
-use super::versions::{self, ObjectPath};
-use super::{IndexTxn, check_bucket_and_key, malformed, reject};
+use super::versions::{self, BucketAndKey};
+use super::{ObjectGroupTxn, check_bucket_and_key, malformed, reject};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{ScanControl, Space, Table, TableError, TableMut};
 use tenfour_metadata_client::api::index::{
-    ImportProgress, ImportState, ImportedKey, IndexDone, IndexReply,
+    ImportProgress, ImportState, ImportedKey, IndexReply, IndexSuccess,
 };
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{BucketId, ObjectKey, VersionRef};
 
 /// Maximum number of tombstones that one command removes.
-const CLEARED_TOMBSTONES_MAX: usize = 4096;
+const TOMBSTONES_REMOVED_PER_COMMAND_MAX: usize = 4096;
 
 pub(super) fn add_tombstone(
-    txn: &mut IndexTxn<'_>,
-    object: ObjectPath<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
+    object: BucketAndKey<'_>,
     is_deferred: bool,
 ) -> Result<IndexReply, TableError> {
     reject!(check_bucket_and_key(txn, object)?);
@@ -27,7 +27,7 @@ pub(super) fn add_tombstone(
     } else if tombstones::get(txn.table, object)?.is_none() {
         tombstones::put(txn.table, object, Tombstone::Deferred)?;
     }
-    Ok(Ok(IndexDone::Done))
+    Ok(Ok(IndexSuccess::Done))
 }
 
 /// Removes the bucket's import progress and one batch of its tombstones. The reply's `existed` is
@@ -40,17 +40,17 @@ pub(super) fn clear(table: &mut dyn TableMut, bucket: BucketId) -> Result<IndexR
     let row_keys = first_row_keys(
         table,
         &keys::import_tombstone(bucket, ""),
-        CLEARED_TOMBSTONES_MAX,
+        TOMBSTONES_REMOVED_PER_COMMAND_MAX,
     )?;
     for row_key in &row_keys {
         table.remove(Space::Objects, row_key);
     }
-    Ok(Ok(IndexDone::Deleted {
+    Ok(Ok(IndexSuccess::Deleted {
         existed: !row_keys.is_empty(),
     }))
 }
 
-pub(super) fn query_state(
+pub(super) fn query_import_state(
     table: &dyn Table,
     bucket: BucketId,
     object_keys: &[ObjectKey],
@@ -100,13 +100,13 @@ pub(super) fn record_progress(
 ) -> Result<IndexReply, TableError> {
     // Ignore stale progress: a gateway that no longer runs the import may still send a checkpoint
     // after another gateway has finished the pass.
-    let position = |progress: &ImportProgress| (progress.pass, progress.copied.is_done);
+    let progress_order = |progress: &ImportProgress| (progress.pass, progress.copied.is_done);
     if load_progress(table, bucket)?
-        .is_none_or(|recorded| position(&recorded) <= position(progress))
+        .is_none_or(|recorded| progress_order(&recorded) <= progress_order(progress))
     {
         rows::put(table, Space::State, progress_key(bucket), progress)?;
     }
-    Ok(Ok(IndexDone::Done))
+    Ok(Ok(IndexSuccess::Done))
 }
 
 fn progress_key(bucket: BucketId) -> Vec<u8> {

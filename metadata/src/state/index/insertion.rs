@@ -1,8 +1,8 @@
 //! Inserts a committed object version into its key's history. A client's write becomes the newest
 //! version. A version copied from another store is inserted in version id order.
 
-use super::versions::{self, FoundVersion, ObjectPath, PriorVersions};
-use super::{IndexTxn, reject, tombstones};
+use super::versions::{self, BucketAndKey, FoundVersion, PriorVersions};
+use super::{ObjectGroupTxn, reject, tombstones};
 use crate::state::rows::VersionRow;
 use crate::table::TableError;
 use tenfour_metadata_client::api::index::{IndexRejection, NewVersion, Usage};
@@ -27,8 +27,8 @@ pub(super) enum CheckedInsertion<'a> {
 impl<'a> Insertion<'a> {
     pub(super) fn check(
         self,
-        txn: &IndexTxn<'_>,
-        object: ObjectPath<'_>,
+        txn: &ObjectGroupTxn<'_>,
+        object: BucketAndKey<'_>,
     ) -> Result<Result<CheckedInsertion<'a>, IndexRejection>, TableError> {
         Ok(Ok(match self {
             Self::Newest(new_version) => {
@@ -49,7 +49,7 @@ impl<'a> Insertion<'a> {
                     if !id.is_null() || row.attributes.id >= id {
                         return Ok(Err(IndexRejection::PreconditionFailed));
                     }
-                    reject!(versions::check_lock(txn, &row.attributes, false)?);
+                    reject!(versions::check_object_lock(txn, &row.attributes, false)?);
                 }
                 CheckedInsertion::Placed(attributes, existing_version)
             }
@@ -71,9 +71,9 @@ impl CheckedInsertion<'_> {
 
     pub(super) fn apply(
         self,
-        txn: &mut IndexTxn<'_>,
+        txn: &mut ObjectGroupTxn<'_>,
         command_id: CommandId,
-        object: ObjectPath<'_>,
+        object: BucketAndKey<'_>,
         manifest: &Manifest,
     ) -> Result<VersionId, TableError> {
         match self {
@@ -101,8 +101,8 @@ impl CheckedInsertion<'_> {
 }
 
 fn insert_in_id_order(
-    txn: &mut IndexTxn<'_>,
-    object: ObjectPath<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
+    object: BucketAndKey<'_>,
     mut row: VersionRow,
 ) -> Result<(), TableError> {
     match versions::find(txn.table, object, None)? {
@@ -116,7 +116,7 @@ fn insert_in_id_order(
         }
         newest => {
             if let Some(newest) = newest {
-                versions::supersede(txn, object, newest, row.manifest.modified_ms)?;
+                versions::make_noncurrent(txn, object, newest, row.manifest.modified_ms)?;
             }
             row.attributes.replaced_ms = 0;
             versions::insert(txn, object, &row, !row.attributes.is_marker)

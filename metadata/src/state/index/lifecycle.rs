@@ -4,7 +4,7 @@
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Space, Table, TableError, TableMut};
-use tenfour_metadata_client::api::index::{IndexDone, IndexReply, LifecycleScanProgress};
+use tenfour_metadata_client::api::index::{IndexReply, IndexSuccess, LifecycleScanProgress};
 
 /// Returns the last recorded progress of the latest lifecycle scan.
 pub(super) fn load_progress(table: &dyn Table) -> Result<LifecycleScanProgress, TableError> {
@@ -19,5 +19,5 @@ pub(super) fn record_progress(
     if *progress > load_progress(table)? {
         rows::put(table, Space::State, keys::state(tag::LIFECYCLE), progress)?;
     }
-    Ok(Ok(IndexDone::Done))
+    Ok(Ok(IndexSuccess::Done))
 }

@@ -126,7 +126,7 @@ fn list_entry(key: &str, value: &[u8]) -> Result<ListEntry, TableError> {
             modified_ms,
             checksums,
         },
-        Some(class) => ListEntry::ObjectInClass {
+        Some(class) => ListEntry::ObjectWithStorageClass {
             key,
             size,
             etag,

@@ -53,7 +53,7 @@ pub(super) fn list(
     while let Some(ListedVersion {
         key,
         mut attributes,
-        manifest_header,
+        manifest_head: manifest_header,
         ..
     }) = merging_cursor.next()?
     {
@@ -68,7 +68,7 @@ pub(super) fn list(
                 .push(VersionListEntry::CommonPrefix(rolled_up_prefix.to_owned()));
             continue;
         }
-        let is_latest = match &merging_cursor.resume_point {
+        let is_latest = match &merging_cursor.resumed_key_and_newest_id {
             Some((resume_key, newest_id)) if *resume_key == key => *newest_id == attributes.id,
             _ => last_key.as_ref() != Some(&key),
         };
@@ -106,14 +106,14 @@ struct ListedVersion {
     row_key: Vec<u8>,
     key: String,
     attributes: Attributes,
-    manifest_header: ManifestHead,
+    manifest_head: ManifestHead,
 }
 
 /// Iterates in order over either current or noncurrent versions, with readahead.
 struct VersionCursor {
     /// Prefix of the row keys that this cursor visits.
     key_prefix: Vec<u8>,
-    start_key: Vec<u8>,
+    next_batch_start_key: Vec<u8>,
     buffered_rows: VecDeque<ListedVersion>,
     /// Number of rows to read in the next batch.
     readahead_rows: usize,
@@ -128,7 +128,7 @@ impl VersionCursor {
         parse_object_key: fn(&[u8]) -> Option<String>,
     ) -> Self {
         Self {
-            start_key: key_prefix.clone(),
+            next_batch_start_key: key_prefix.clone(),
             key_prefix,
             buffered_rows: VecDeque::new(),
             readahead_rows,
@@ -145,7 +145,7 @@ impl VersionCursor {
         if self.buffered_rows.is_empty() && !self.is_exhausted {
             let Self {
                 key_prefix,
-                start_key,
+                next_batch_start_key: start_key,
                 buffered_rows,
                 readahead_rows,
                 is_exhausted,
@@ -170,7 +170,7 @@ impl VersionCursor {
                         row_key: row_key.to_vec(),
                         key,
                         attributes,
-                        manifest_header,
+                        manifest_head: manifest_header,
                     });
                     *is_exhausted = buffered_rows.len() < *readahead_rows;
                     Ok(if *is_exhausted {
@@ -197,7 +197,7 @@ impl VersionCursor {
         {
             self.buffered_rows.pop_front();
         }
-        self.start_key = std::mem::take(&mut self.start_key).max(target_key);
+        self.next_batch_start_key = std::mem::take(&mut self.next_batch_start_key).max(target_key);
     }
 }
 
@@ -209,7 +209,7 @@ struct MergingCursor<'a> {
     /// The object key at which the previous page ended, and the id of that key's newest version.
     /// Used to compute `is_latest` for the key's remaining versions. `None` if the page does not
     /// start within a key's versions.
-    resume_point: Option<(String, VersionId)>,
+    resumed_key_and_newest_id: Option<(String, VersionId)>,
     /// The key slots that this group owns, for skipping rows that a split has assigned to another
     /// group.
     owned_slots: Option<KeySlotMap>,
@@ -242,7 +242,7 @@ impl<'a> MergingCursor<'a> {
             request,
             current_cursor,
             noncurrent_cursor,
-            resume_point: None,
+            resumed_key_and_newest_id: None,
             owned_slots: slots::ownership_filter(table)?,
         })
     }
@@ -266,13 +266,16 @@ impl<'a> MergingCursor<'a> {
             return Ok(());
         };
         let newest_version = versions::find(self.table, (bucket, &object_key), None)?;
-        let named_version = versions::find(self.table, (bucket, &object_key), Some(version))?;
-        let marker_id = match (named_version, version) {
-            (Some(named_version), _) => Some(named_version.row.attributes.id),
+        let version_at_listing_marker =
+            versions::find(self.table, (bucket, &object_key), Some(version))?;
+        let listing_marker_id = match (version_at_listing_marker, version) {
+            (Some(version_at_listing_marker), _) => {
+                Some(version_at_listing_marker.row.attributes.id)
+            }
             (None, VersionRef::Id(id)) => Some(id),
             (None, _) => None,
         };
-        let Some(marker_id) = marker_id else {
+        let Some(listing_marker_id) = listing_marker_id else {
             // The listing marker names a null or imported version that has been deleted, so its
             // position is unknown. Restart at the key's newest version: duplicates are better than
             // omissions.
@@ -281,13 +284,14 @@ impl<'a> MergingCursor<'a> {
                 .seek(keys::noncurrent_of_key(bucket, key));
             return Ok(());
         };
-        let is_current_and_older_than_marker = |found_version: &versions::FoundVersion| {
-            found_version.is_current && found_version.row.attributes.id.rank() < marker_id.rank()
+        let is_current_and_older_than_listing_marker = |found_version: &versions::FoundVersion| {
+            found_version.is_current
+                && found_version.row.attributes.id.rank() < listing_marker_id.rank()
         };
         self.current_cursor.seek(
             if newest_version
                 .as_ref()
-                .is_some_and(is_current_and_older_than_marker)
+                .is_some_and(is_current_and_older_than_listing_marker)
             {
                 keys::object(bucket, key)
             } else {
@@ -295,8 +299,8 @@ impl<'a> MergingCursor<'a> {
             },
         );
         self.noncurrent_cursor
-            .seek([keys::noncurrent(bucket, key, marker_id), vec![0]].concat());
-        self.resume_point =
+            .seek([keys::noncurrent(bucket, key, listing_marker_id), vec![0]].concat());
+        self.resumed_key_and_newest_id =
             newest_version.map(|found_version| (key.clone(), found_version.row.attributes.id));
         Ok(())
     }

@@ -57,21 +57,21 @@ mod tombstones;
 mod usage;
 mod versions;
 
-pub use query::query_index;
+pub use query::query_object_group;
 pub use restored::{is_garbage, replace_overrides};
 pub use secondary_index::is_stripe_index_complete;
 #[cfg(any(test, feature = "fuzzing"))]
 pub use secondary_index::is_stripe_index_consistent;
 pub use split::{
-    group_of_tables, is_moving_usage_counted, is_trimmed, may_hold_stripes_of, split_log_index,
-    split_off,
+    convert_to_child_tables, group_of_tables, is_moving_usage_counted, is_trimmed,
+    may_hold_stripes_of, split_log_index,
 };
 #[cfg(any(test, feature = "fuzzing"))]
 pub use usage::is_usage_consistent;
 pub use usage::{is_usage_counted, object_count};
 
 use super::keys;
-use super::rows::{self, BucketFence, GroupHead, LeaseRow};
+use super::rows::{self, BucketClosedState, GroupHead, LeaseRow};
 use crate::table::{Space, Table, TableError, TableMut};
 use insertion::Insertion;
 use tenfour_metadata_client::api::Envelope;
@@ -83,7 +83,10 @@ use tenfour_types::{Body, BucketId, CommandId, ConfigVersion, LeaseId, MetaGroup
 /// Records which metadata group the tables belong to. Must be called before any log entry is
 /// applied. This write does not go through Raft: every replica does it locally, with the same
 /// result.
-pub fn init_index(table: &mut dyn TableMut, group: MetaGroupId) -> Result<(), TableError> {
+pub fn init_object_group_tables(
+    table: &mut dyn TableMut,
+    group: MetaGroupId,
+) -> Result<(), TableError> {
     let head = GroupHead::load(table)?;
     if head == GroupHead::default() {
         GroupHead { group, ..head }.save(table)
@@ -99,7 +102,7 @@ pub fn init_index(table: &mut dyn TableMut, group: MetaGroupId) -> Result<(), Ta
 
 /// Applies one command of the log entry at `log_index`. If an entry holds several commands, call
 /// this for each of them, in order, with the same `table` overlay.
-pub fn apply_index(
+pub fn apply_object_group_command(
     table: &mut dyn TableMut,
     log_index: u64,
     envelope: &Envelope<IndexCommand>,
@@ -107,7 +110,7 @@ pub fn apply_index(
     let head = GroupHead::load(table)?;
     match &envelope.command {
         IndexCommand::Fence { number, fence } => fence::apply(
-            &mut IndexTxn {
+            &mut ObjectGroupTxn {
                 table,
                 head,
                 log_index,
@@ -116,7 +119,7 @@ pub fn apply_index(
             fence,
         ),
         IndexCommand::Watermark { lease, watermark } => fence::advance_watermark(
-            &mut IndexTxn {
+            &mut ObjectGroupTxn {
                 table,
                 head,
                 log_index,
@@ -125,7 +128,7 @@ pub fn apply_index(
             *watermark,
         ),
         IndexCommand::ClearOverrides { epoch, shards } => overrides::clear(
-            &mut IndexTxn {
+            &mut ObjectGroupTxn {
                 table,
                 head,
                 log_index,
@@ -134,15 +137,15 @@ pub fn apply_index(
             shards,
         ),
         IndexCommand::SpreadShards { shards } => overrides::relocate_overrides(
-            &mut IndexTxn {
+            &mut ObjectGroupTxn {
                 table,
                 head,
                 log_index,
             },
             shards,
         ),
-        IndexCommand::IndexStripes { limit } => secondary_index::backfill(
-            &mut IndexTxn {
+        IndexCommand::BuildStripeIndex { limit } => secondary_index::backfill(
+            &mut ObjectGroupTxn {
                 table,
                 head,
                 log_index,
@@ -150,15 +153,15 @@ pub fn apply_index(
             *limit,
         ),
         IndexCommand::CountUsage { limit } => usage::backfill(
-            &mut IndexTxn {
+            &mut ObjectGroupTxn {
                 table,
                 head,
                 log_index,
             },
             *limit,
         ),
-        IndexCommand::CountLeavingUsage { limit } => usage::leaving::backfill(
-            &mut IndexTxn {
+        IndexCommand::CountUsageMovingToChild { limit } => usage::leaving::backfill(
+            &mut ObjectGroupTxn {
                 table,
                 head,
                 log_index,
@@ -166,14 +169,14 @@ pub fn apply_index(
             *limit,
         ),
         IndexCommand::Trim { limit } => split::trim(
-            &mut IndexTxn {
+            &mut ObjectGroupTxn {
                 table,
                 head,
                 log_index,
             },
             *limit,
         ),
-        IndexCommand::CountShapes { limit } => shapes::count_next(table, *limit),
+        IndexCommand::CountShapes { limit } => shapes::count_next_batch(table, *limit),
         IndexCommand::RecordLifecycle(progress) => lifecycle::record_progress(table, progress),
         // Check the config version, so that a delayed duplicate of this command cannot remove the
         // tombstones of a later import.
@@ -187,12 +190,12 @@ pub fn apply_index(
             import::record_progress(table, *bucket, progress)
         }
         IndexCommand::RemoveEvents {
-            target,
+            notification_target: target,
             below: end_number,
             error,
             dropped: dropped_numbers,
         } => events::remove_events(
-            &mut IndexTxn {
+            &mut ObjectGroupTxn {
                 table,
                 head,
                 log_index,
@@ -202,8 +205,8 @@ pub fn apply_index(
             error,
             dropped_numbers,
         ),
-        IndexCommand::ChangeReplicationQueue { bucket, change } => replication::apply(
-            &mut IndexTxn {
+        IndexCommand::ChangeReplicationQueue { bucket, change } => replication::apply_queue_change(
+            &mut ObjectGroupTxn {
                 table,
                 head,
                 log_index,
@@ -217,14 +220,14 @@ pub fn apply_index(
                 AdmissionDecision::Run(lease) => lease,
                 AdmissionDecision::Reply(reply) => return Ok(reply),
             };
-            let mut txn = IndexTxn {
+            let mut txn = ObjectGroupTxn {
                 table,
                 head,
                 log_index,
             };
             let command = dates::clamp_timestamps(command, dates::cluster_time(txn.table)?);
             let reply = apply_client_command(&mut txn, envelope.id, &lease, &command)?;
-            tombstones::record_change(txn.table, &command, &reply)?;
+            tombstones::update_after_command(txn.table, &command, &reply)?;
             if !matches!(
                 reply,
                 Err(IndexRejection::StaleEpoch { .. } | IndexRejection::KeyMoved)
@@ -247,7 +250,7 @@ pub fn last_fence(table: &dyn Table) -> Result<u64, TableError> {
 }
 
 /// Working state of an object metadata group while it applies one command to its tables.
-struct IndexTxn<'a> {
+struct ObjectGroupTxn<'a> {
     table: &'a mut dyn TableMut,
     head: GroupHead,
     log_index: u64,
@@ -292,7 +295,7 @@ fn lease_row(table: &dyn Table, lease: LeaseId) -> Result<Option<LeaseRow>, Tabl
 }
 
 fn apply_client_command(
-    txn: &mut IndexTxn<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
     id: CommandId,
     lease: &LeaseRow,
     command: &IndexCommand,
@@ -372,7 +375,7 @@ fn apply_client_command(
             manifest,
             None,
         ),
-        IndexCommand::CompleteVersion {
+        IndexCommand::CompleteVersionedUpload {
             bucket,
             key,
             upload,
@@ -393,7 +396,7 @@ fn apply_client_command(
             key,
             version,
             conditions,
-            marker,
+            marker_params: marker,
             deleted_ms,
             bypass_governance,
         } => versions::delete(
@@ -463,14 +466,14 @@ fn apply_client_command(
             key,
             version,
             copy,
-        } => encrypt::encrypt(txn, id, lease, (*bucket, key), *version, copy),
+        } => encrypt::switch_to_encrypted_copy(txn, id, lease, (*bucket, key), *version, copy),
         IndexCommand::Restripe {
             bucket,
             key,
             version,
             copy,
         } => restripe::restripe(txn, id, lease, (*bucket, key), *version, copy),
-        IndexCommand::PlaceVersion {
+        IndexCommand::InsertCopiedVersion {
             bucket,
             key,
             manifest,
@@ -525,10 +528,10 @@ fn apply_client_command(
         | IndexCommand::Watermark { .. }
         | IndexCommand::ClearOverrides { .. }
         | IndexCommand::SpreadShards { .. }
-        | IndexCommand::IndexStripes { .. }
+        | IndexCommand::BuildStripeIndex { .. }
         | IndexCommand::CountUsage { .. }
         | IndexCommand::CountShapes { .. }
-        | IndexCommand::CountLeavingUsage { .. }
+        | IndexCommand::CountUsageMovingToChild { .. }
         | IndexCommand::Trim { .. }
         | IndexCommand::ClearImport { .. }
         | IndexCommand::RecordImport { .. }
@@ -543,7 +546,7 @@ fn apply_client_command(
 /// Rejects a command if its object key belongs to another metadata group, or if its bucket is being
 /// deleted or has been deleted.
 fn check_bucket_and_key(
-    txn: &IndexTxn<'_>,
+    txn: &ObjectGroupTxn<'_>,
     (bucket, key): (BucketId, &ObjectKey),
 ) -> Result<Result<(), IndexRejection>, TableError> {
     if !keys::is_valid_bucket_id(bucket) {
@@ -561,7 +564,7 @@ fn check_bucket_and_key(
         };
         return Ok(Err(rejection));
     }
-    let bucket_fence: Option<BucketFence> =
+    let bucket_fence: Option<BucketClosedState> =
         rows::get(txn.table, Space::State, &keys::bucket_fence(bucket))?;
     Ok(if bucket_fence.is_some() {
         Err(IndexRejection::BucketClosed)

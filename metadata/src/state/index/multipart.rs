@@ -11,15 +11,15 @@ use super::insertion::Insertion;
 use super::object::CurrentObject;
 use super::release::queue_release;
 use super::usage::{self, UsageRow};
-use super::{IndexTxn, check_bucket_and_key, malformed, reject, stripes};
+use super::{ObjectGroupTxn, check_bucket_and_key, malformed, reject, stripes};
 use crate::state::keys::{self, upload_tag};
 use crate::state::rows::{
-    self, CompletedRow, CompletedVersionRow, LeaseRow, PartHead, ReleaseItem, UploadRow,
+    self, CompletedUploadRow, CompletedVersionRow, LeaseRow, PartHead, ReleaseItem, UploadRow,
 };
 use crate::table::{ScanControl, Space, TableError};
 use std::collections::BTreeMap;
 use tenfour_metadata_client::api::index::{
-    IndexDone, IndexRejection, IndexReply, Part, Precondition, Usage,
+    IndexRejection, IndexReply, IndexSuccess, Part, Precondition, Usage,
 };
 use tenfour_types::limits::{PART_BYTES_MIN, PARTS_MAX};
 use tenfour_types::{
@@ -27,7 +27,7 @@ use tenfour_types::{
 };
 
 pub(super) fn create(
-    txn: &mut IndexTxn<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
     command_id: CommandId,
     bucket_and_key: (BucketId, &ObjectKey),
     upload_row: &UploadRow,
@@ -39,12 +39,12 @@ pub(super) fn create(
         open_upload_key(bucket_and_key, UploadId(command_id)),
         upload_row,
     )?;
-    Ok(Ok(IndexDone::Done))
+    Ok(Ok(IndexSuccess::Done))
 }
 
 /// Stores a part, replacing any earlier part with the same number.
 pub(super) fn put_part(
-    txn: &mut IndexTxn<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
     command_id: CommandId,
     lease: &LeaseRow,
     bucket_and_key: (BucketId, &ObjectKey),
@@ -59,7 +59,7 @@ pub(super) fn put_part(
     }
     reject!(check_bucket_and_key(txn, bucket_and_key)?);
     reject!(check_upload_exists(txn, bucket_and_key, upload_id)?);
-    let validated_stripes = reject!(stripes::check(
+    let validated_stripes = reject!(stripes::validate_stripes(
         txn,
         command_id,
         lease,
@@ -90,13 +90,13 @@ pub(super) fn put_part(
     if let Some(old_part) = old_part {
         queue_release(txn, command_id, 0, ReleaseItem::Extents(old_part.extents))?;
     }
-    Ok(Ok(IndexDone::Done))
+    Ok(Ok(IndexSuccess::Done))
 }
 
 /// Turns the upload's parts into the object. `insertion` is `None` for an unversioned write.
 #[allow(clippy::too_many_arguments)] // The command's fields, plus the transaction.
 pub(super) fn complete(
-    txn: &mut IndexTxn<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
     command_id: CommandId,
     bucket_and_key: (BucketId, &ObjectKey),
     upload_id: UploadId,
@@ -112,12 +112,12 @@ pub(super) fn complete(
         upload_id,
     );
     if let Some(encoded_row) = txn.table.get(Space::Uploads, &completed_upload_key)? {
-        let CompletedRow { version, etag } = rows::decode_head(&encoded_row)?;
+        let CompletedUploadRow { version, etag } = rows::decode_leading_fields(&encoded_row)?;
         let version_id = rows::decode(&encoded_row)
             .map_or(VersionId::default(), |CompletedVersionRow { id, .. }| id);
         return Ok(Ok(match insertion {
-            None => IndexDone::Completed { version, etag },
-            Some(_) => IndexDone::CompletedVersion {
+            None => IndexSuccess::Completed { version, etag },
+            Some(_) => IndexSuccess::CompletedVersion {
                 version,
                 etag,
                 id: version_id,
@@ -142,16 +142,16 @@ pub(super) fn complete(
             )));
         }
     };
-    let (unlisted_part_numbers, all_parts_bytes) =
+    let (unlisted_part_numbers, uploaded_bytes) =
         reject!(validate_listed_parts(txn, upload_id, manifest.size, parts)?);
     let current_object = CurrentObject::load(txn.table, bucket_and_key)?;
     reject!(current_object.check_precondition(precondition));
 
-    let completed_row = CompletedRow {
+    let completed_row = CompletedUploadRow {
         version: command_id,
         etag: manifest.etag,
     };
-    let (parts_usage, object_usage) = (Usage::parts(all_parts_bytes), Usage::object(manifest.size));
+    let (parts_usage, object_usage) = (Usage::parts(uploaded_bytes), Usage::object(manifest.size));
     let result = match insertion {
         None => {
             reject!(current_object.check_replaceable(txn)?);
@@ -168,7 +168,7 @@ pub(super) fn complete(
                 completed_upload_key,
                 &completed_row,
             )?;
-            IndexDone::Completed {
+            IndexSuccess::Completed {
                 version: command_id,
                 etag: manifest.etag,
             }
@@ -187,7 +187,7 @@ pub(super) fn complete(
                 id: version_id,
             };
             rows::put(txn.table, Space::Uploads, completed_upload_key, &row)?;
-            IndexDone::CompletedVersion {
+            IndexSuccess::CompletedVersion {
                 version: command_id,
                 etag: manifest.etag,
                 id: version_id,
@@ -219,7 +219,7 @@ pub(super) fn complete(
 
 /// Aborts the upload and queues its parts for release.
 pub(super) fn abort(
-    txn: &mut IndexTxn<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
     command_id: CommandId,
     bucket_and_key: (BucketId, &ObjectKey),
     upload_id: UploadId,
@@ -240,7 +240,7 @@ pub(super) fn abort(
     )?;
     txn.table.remove(Space::Uploads, &upload_key);
     queue_release(txn, command_id, 0, ReleaseItem::Upload(upload_id))?;
-    Ok(Ok(IndexDone::Done))
+    Ok(Ok(IndexSuccess::Done))
 }
 
 fn open_upload_key((bucket, key): (BucketId, &ObjectKey), upload_id: UploadId) -> Vec<u8> {
@@ -248,7 +248,7 @@ fn open_upload_key((bucket, key): (BucketId, &ObjectKey), upload_id: UploadId) -
 }
 
 fn check_upload_exists(
-    txn: &IndexTxn<'_>,
+    txn: &ObjectGroupTxn<'_>,
     bucket_and_key: (BucketId, &ObjectKey),
     upload_id: UploadId,
 ) -> Result<Result<(), IndexRejection>, TableError> {
@@ -265,7 +265,7 @@ fn check_upload_exists(
 /// Validates the parts that the client listed. Returns the numbers of the uploaded parts that were
 /// not listed, and the total size of all uploaded parts.
 fn validate_listed_parts(
-    txn: &IndexTxn<'_>,
+    txn: &ObjectGroupTxn<'_>,
     upload_id: UploadId,
     object_size: u64,
     listed_parts: &[PartRef],
@@ -281,8 +281,8 @@ fn validate_listed_parts(
         &prefix,
         &prefix,
         &mut |_, value| {
-            let part_header: PartHead = rows::decode_head(value)?;
-            stored_parts.insert(part_header.number, part_header);
+            let part_head: PartHead = rows::decode_leading_fields(value)?;
+            stored_parts.insert(part_head.number, part_head);
             Ok(ScanControl::Continue)
         },
     )?;

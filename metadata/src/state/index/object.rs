@@ -3,23 +3,23 @@
 use super::insertion::Insertion;
 use super::release::queue_release;
 use super::{
-    IndexTxn, check_bucket_and_key, conditions, malformed, reject, stripes, usage, versions,
+    ObjectGroupTxn, check_bucket_and_key, conditions, malformed, reject, stripes, usage, versions,
 };
 use crate::state::keys;
 use crate::state::rows::{self, LeaseRow, ManifestHead, ReleaseItem, ReplacedRow, VersionRow};
 use crate::table::{Space, Table, TableError};
 use tenfour_metadata_client::api::index::{
-    IndexDone, IndexRejection, IndexReply, Precondition, Usage,
+    IndexRejection, IndexReply, IndexSuccess, Precondition, Usage,
 };
 use tenfour_types::{Attributes, Body, BucketId, CommandId, Manifest, ObjectKey, StripeRow};
 
 /// Stores `manifest` as the object. `insertion` is `None` for an unversioned write.
 #[allow(clippy::too_many_arguments)] // The command's fields, plus the transaction.
 pub(super) fn put(
-    txn: &mut IndexTxn<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
     command_id: CommandId,
     lease: &LeaseRow,
-    object: (BucketId, &ObjectKey),
+    bucket_and_key: (BucketId, &ObjectKey),
     precondition: &Precondition,
     manifest: &Manifest,
     stripes: &[StripeRow],
@@ -35,10 +35,10 @@ pub(super) fn put(
             "the manifest's version is not the command id",
         )));
     }
-    reject!(check_bucket_and_key(txn, object)?);
-    let current_object = CurrentObject::load(txn.table, object)?;
+    reject!(check_bucket_and_key(txn, bucket_and_key)?);
+    let current_object = CurrentObject::load(txn.table, bucket_and_key)?;
     reject!(current_object.check_precondition(precondition));
-    let validated_stripes = reject!(stripes::check(
+    let validated_stripes = reject!(stripes::validate_stripes(
         txn,
         command_id,
         lease,
@@ -53,50 +53,53 @@ pub(super) fn put(
         reject!(current_object.check_replaceable(txn)?);
         reject!(usage::check_quota(
             txn.table,
-            object.0,
+            bucket_and_key.0,
             current_object.usage(),
             Usage::object(manifest.size)
         )?);
         validated_stripes.write(txn.table)?;
-        current_object.replace(txn, command_id, object, Some(manifest))?;
-        return Ok(Ok(IndexDone::Done));
+        current_object.replace(txn, command_id, bucket_and_key, Some(manifest))?;
+        return Ok(Ok(IndexSuccess::Done));
     };
-    let insertion = reject!(insertion.check(txn, object)?);
+    let insertion = reject!(insertion.check(txn, bucket_and_key)?);
     reject!(usage::check_quota(
         txn.table,
-        object.0,
+        bucket_and_key.0,
         insertion.replaced_usage(),
         Usage::object(manifest.size)
     )?);
     validated_stripes.write(txn.table)?;
-    Ok(Ok(IndexDone::Version(
-        insertion.apply(txn, command_id, object, manifest)?,
-    )))
+    Ok(Ok(IndexSuccess::Version(insertion.apply(
+        txn,
+        command_id,
+        bucket_and_key,
+        manifest,
+    )?)))
 }
 
 /// Removes the object, if there is one.
 pub(super) fn delete(
-    txn: &mut IndexTxn<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
     command_id: CommandId,
-    object: (BucketId, &ObjectKey),
+    bucket_and_key: (BucketId, &ObjectKey),
     precondition: &Precondition,
 ) -> Result<IndexReply, TableError> {
-    reject!(check_bucket_and_key(txn, object)?);
-    let current_object = CurrentObject::load(txn.table, object)?;
+    reject!(check_bucket_and_key(txn, bucket_and_key)?);
+    let current_object = CurrentObject::load(txn.table, bucket_and_key)?;
     reject!(current_object.check_precondition(precondition));
     reject!(current_object.check_replaceable(txn)?);
-    let existed = current_object.header_and_encoded_row.is_some();
+    let existed = current_object.manifest_head_and_encoded_row.is_some();
     if existed {
-        current_object.replace(txn, command_id, object, None)?;
+        current_object.replace(txn, command_id, bucket_and_key, None)?;
     }
-    Ok(Ok(IndexDone::Deleted { existed }))
+    Ok(Ok(IndexSuccess::Deleted { existed }))
 }
 
 /// The current version of an object key, if any, as it is before a command is applied.
 pub(super) struct CurrentObject {
     row_key: Vec<u8>,
     attributes: Attributes,
-    header_and_encoded_row: Option<(ManifestHead, Vec<u8>)>,
+    manifest_head_and_encoded_row: Option<(ManifestHead, Vec<u8>)>,
 }
 
 impl CurrentObject {
@@ -109,14 +112,14 @@ impl CurrentObject {
             return Ok(Self {
                 row_key,
                 attributes: Attributes::default(),
-                header_and_encoded_row: None,
+                manifest_head_and_encoded_row: None,
             });
         };
         let (attributes, manifest_header) = VersionRow::decode_head(&encoded_row)?;
         Ok(Self {
             row_key,
             attributes,
-            header_and_encoded_row: Some((manifest_header, encoded_row)),
+            manifest_head_and_encoded_row: Some((manifest_header, encoded_row)),
         })
     }
 
@@ -125,7 +128,7 @@ impl CurrentObject {
         precondition: &Precondition,
     ) -> Result<(), IndexRejection> {
         conditions::check_precondition(
-            self.header_and_encoded_row
+            self.manifest_head_and_encoded_row
                 .as_ref()
                 .map(|(manifest_header, _)| manifest_header),
             precondition,
@@ -133,7 +136,7 @@ impl CurrentObject {
     }
 
     pub(super) fn usage(&self) -> Usage {
-        self.header_and_encoded_row
+        self.manifest_head_and_encoded_row
             .as_ref()
             .map_or(Usage::default(), |(manifest_header, _)| {
                 Usage::object(manifest_header.size)
@@ -144,21 +147,21 @@ impl CurrentObject {
     /// (non-null) version id.
     pub(super) fn check_replaceable(
         &self,
-        txn: &IndexTxn<'_>,
+        txn: &ObjectGroupTxn<'_>,
     ) -> Result<Result<(), IndexRejection>, TableError> {
         if !self.attributes.id.is_null() {
             return Ok(Err(malformed(
                 "the command is for unversioned objects, but the bucket keeps versions of this key",
             )));
         }
-        versions::check_lock(txn, &self.attributes, false)
+        versions::check_object_lock(txn, &self.attributes, false)
     }
 
     /// Replaces the object with `new_manifest`, or deletes the object if that is `None`. The old
     /// version moves to `Space::ReplacedVersions`, and is released once no reader needs it.
     pub(super) fn replace(
         self,
-        txn: &mut IndexTxn<'_>,
+        txn: &mut ObjectGroupTxn<'_>,
         command_id: CommandId,
         (bucket, key): (BucketId, &ObjectKey),
         new_manifest: Option<&Manifest>,
@@ -176,7 +179,7 @@ impl CurrentObject {
             Some(manifest) => rows::put(txn.table, Space::Objects, self.row_key, manifest)?,
             None => txn.table.remove(Space::Objects, &self.row_key),
         }
-        let Some((manifest_header, old_encoded_row)) = self.header_and_encoded_row else {
+        let Some((manifest_header, old_encoded_row)) = self.manifest_head_and_encoded_row else {
             return Ok(());
         };
         let replaced_row = ReplacedRow {

@@ -15,18 +15,18 @@
 //! starts only after this metadata group has committed the reassignment, so it will still find the
 //! override.
 
-use super::{IndexTxn, malformed, secondary_index, stripes};
+use super::{ObjectGroupTxn, malformed, secondary_index, stripes};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{ScanControl, Space, Table, TableError};
 use tenfour_metadata_client::api::index::{
-    DisplacedShard, IndexDone, IndexRejection, IndexReply, STRIPES_MAX,
+    DisplacedShard, IndexRejection, IndexReply, IndexSuccess, STRIPES_MAX,
 };
 use tenfour_types::{DiskId, Epoch, StripeId, StripeRow};
 
 /// Clears the overrides of shards that are now on their home disk.
 pub(super) fn clear(
-    txn: &mut IndexTxn<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
     epoch: Epoch,
     shards: &[DisplacedShard],
 ) -> Result<IndexReply, TableError> {
@@ -63,14 +63,14 @@ pub(super) fn clear(
         secondary_index::update(txn.table, Some(&old_row), Some(&row))?;
         rows::put(txn.table, Space::Stripes, key.to_vec(), &row)?;
     }
-    Ok(Ok(IndexDone::Done))
+    Ok(Ok(IndexSuccess::Done))
 }
 
 /// Updates the overrides of shards that were moved to another disk that is not their home either.
 /// Skips an override if the new disk is closed to new shards, or if the override has changed or
 /// been cleared in the meantime.
 pub(super) fn relocate_overrides(
-    txn: &mut IndexTxn<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
     shards: &[(DisplacedShard, DiskId)],
 ) -> Result<IndexReply, TableError> {
     for (
@@ -102,7 +102,7 @@ pub(super) fn relocate_overrides(
         secondary_index::update(txn.table, Some(&old_row), Some(&row))?;
         rows::put(txn.table, Space::Stripes, key.to_vec(), &row)?;
     }
-    Ok(Ok(IndexDone::Done))
+    Ok(Ok(IndexSuccess::Done))
 }
 
 /// Returns a page of the stripe rows that have overrides.

@@ -2,27 +2,27 @@
 //! object handle, even after the release floor (the log index up to which replaced data may be
 //! freed) has passed it.
 //!
-//! The first pin sets the version's `replaced_at_index` to [`PINNED`], so the release queue skips
+//! The first pin sets the version's `replaced_at_index` to [`PINNED_LOG_INDEX`], so the release queue skips
 //! the version. When the last pin is removed, the version is queued again as if it had just been
 //! replaced. A pin's id is the id of the command that added it, and the pin is removed when that
 //! command's lease ends.
 
-use super::{IndexTxn, check_bucket_and_key, lease_row, slots};
+use super::{ObjectGroupTxn, check_bucket_and_key, lease_row, slots};
 use crate::state::keys::{self, tag};
 use crate::state::rows::{self, ReleaseItem, ReleaseQueueRow, ReplacedRow};
 use crate::table::{ScanControl, Space, Table, TableError};
-use tenfour_metadata_client::api::index::{IndexDone, IndexRejection, IndexReply};
+use tenfour_metadata_client::api::index::{IndexRejection, IndexReply, IndexSuccess};
 use tenfour_types::{BucketId, CommandId, ObjectKey};
 
 /// The `replaced_at_index` of a pinned version. It is above any release floor, so the version is
 /// never freed.
-const PINNED: u64 = u64::MAX;
+const PINNED_LOG_INDEX: u64 = u64::MAX;
 
 pub(super) fn pin(
-    txn: &mut IndexTxn<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
     pin_id: CommandId,
     (bucket, key): (BucketId, &ObjectKey),
-    version: CommandId,
+    manifest_version: CommandId,
 ) -> Result<IndexReply, TableError> {
     if let Err(rejection) = check_bucket_and_key(txn, (bucket, key))? {
         return Ok(Err(rejection));
@@ -31,52 +31,63 @@ pub(super) fn pin(
     let is_readable = |row: &ReplacedRow| {
         row.replaced_at_index > release_floor && row.bucket == bucket && row.key == key.as_str()
     };
-    let Some(row) = replaced_row(txn.table, version)?.filter(is_readable) else {
+    let Some(row) = replaced_row(txn.table, manifest_version)?.filter(is_readable) else {
         return Ok(Err(IndexRejection::NoSuchVersion));
     };
-    if row.replaced_at_index != PINNED {
-        set_replaced_at(txn, version, row, PINNED)?;
+    if row.replaced_at_index != PINNED_LOG_INDEX {
+        set_replaced_at_index(txn, manifest_version, row, PINNED_LOG_INDEX)?;
     }
-    rows::put(txn.table, Space::State, keys::pin(version, pin_id), &())?;
-    Ok(Ok(IndexDone::Done))
+    rows::put(
+        txn.table,
+        Space::State,
+        keys::pin(manifest_version, pin_id),
+        &(),
+    )?;
+    Ok(Ok(IndexSuccess::Done))
 }
 
 /// Removes a pin, if it exists. This also works after the bucket was deleted.
 pub(super) fn unpin(
-    txn: &mut IndexTxn<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
     pin_id: CommandId,
     object: (BucketId, &ObjectKey),
-    version: CommandId,
+    manifest_version: CommandId,
 ) -> Result<IndexReply, TableError> {
     if check_bucket_and_key(txn, object)? == Err(IndexRejection::KeyMoved) {
         return Ok(Err(IndexRejection::KeyMoved));
     }
-    remove(txn, version, pin_id)?;
-    Ok(Ok(IndexDone::Done))
+    remove_pin(txn, manifest_version, pin_id)?;
+    Ok(Ok(IndexSuccess::Done))
 }
 
-pub(super) fn exist(table: &dyn Table) -> Result<bool, TableError> {
+pub(super) fn any_pins_exist(table: &dyn Table) -> Result<bool, TableError> {
     has_row_with_prefix(table, &keys::state(tag::PIN))
 }
 
 /// Removes the pins whose lease has ended, and those whose object key a split has moved to another
-/// group. Examines up to `row_budget` pins, beginning at the row key `start`. Returns the row key
+/// group. Examines up to `row_budget` pins, beginning at the row key `start_key`. Returns the row key
 /// at which to continue, or `None` if no pins remain to be examined.
 pub(super) fn remove_stale(
-    txn: &mut IndexTxn<'_>,
-    start: &[u8],
+    txn: &mut ObjectGroupTxn<'_>,
+    start_key: &[u8],
     row_budget: &mut usize,
 ) -> Result<Option<Vec<u8>>, TableError> {
     let (prefix, mut pins, mut next_key) = (keys::state(tag::PIN), Vec::new(), None);
-    rows::scan_prefix(txn.table, Space::State, &prefix, start, &mut |key, _| {
-        if *row_budget == 0 {
-            next_key = Some(key.to_vec());
-            return Ok(ScanControl::Stop);
-        }
-        *row_budget -= 1;
-        pins.extend(keys::parse_pin(key));
-        Ok(ScanControl::Continue)
-    })?;
+    rows::scan_prefix(
+        txn.table,
+        Space::State,
+        &prefix,
+        start_key,
+        &mut |key, _| {
+            if *row_budget == 0 {
+                next_key = Some(key.to_vec());
+                return Ok(ScanControl::Stop);
+            }
+            *row_budget -= 1;
+            pins.extend(keys::parse_pin(key));
+            Ok(ScanControl::Continue)
+        },
+    )?;
     let owned_slots = slots::KeySlotMap::load(txn.table, txn.head.group)?;
     for (version, pin_id) in pins {
         let lease = lease_row(txn.table, pin_id.lease)?;
@@ -87,30 +98,34 @@ pub(super) fn remove_stale(
                 .is_none_or(|slots| slots.owns_key(row.bucket, &row.key))
         });
         if !is_lease_live || !is_key_owned {
-            remove(txn, version, pin_id)?;
+            remove_pin(txn, version, pin_id)?;
         }
     }
     Ok(next_key)
 }
 
-fn remove(txn: &mut IndexTxn<'_>, version: CommandId, pin_id: CommandId) -> Result<(), TableError> {
+fn remove_pin(
+    txn: &mut ObjectGroupTxn<'_>,
+    version: CommandId,
+    pin_id: CommandId,
+) -> Result<(), TableError> {
     txn.table.remove(Space::State, &keys::pin(version, pin_id));
     if has_row_with_prefix(txn.table, &keys::pins_of(version))? {
         return Ok(());
     }
     let row = replaced_row(txn.table, version)?;
-    let Some(row) = row.filter(|row| row.replaced_at_index == PINNED) else {
+    let Some(row) = row.filter(|row| row.replaced_at_index == PINNED_LOG_INDEX) else {
         return Ok(());
     };
     let log_index = txn.log_index;
-    set_replaced_at(txn, version, row, log_index)?;
+    set_replaced_at_index(txn, version, row, log_index)?;
     // Write the queue row directly. `queue_release` also frees queued items, and this function may
     // have been called while an item is being freed.
     let queue_row = ReleaseQueueRow {
         item: ReleaseItem::Version(version),
         freed_count: 0,
     };
-    let key = keys::released(log_index, version, 0);
+    let key = keys::release_queue_item(log_index, version, 0);
     rows::put(txn.table, Space::ReleaseQueue, key, &queue_row)
 }
 
@@ -118,8 +133,8 @@ fn replaced_row(table: &dyn Table, version: CommandId) -> Result<Option<Replaced
     rows::get(table, Space::ReplacedVersions, &keys::command(version))
 }
 
-fn set_replaced_at(
-    txn: &mut IndexTxn<'_>,
+fn set_replaced_at_index(
+    txn: &mut ObjectGroupTxn<'_>,
     version: CommandId,
     mut row: ReplacedRow,
     log_index: u64,

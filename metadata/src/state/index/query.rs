@@ -30,7 +30,7 @@ const LISTED_ACL_BYTES_MAX: usize = 1024;
 
 /// Executes a query on a view of the tables. `applied_index` is the last log index applied to the
 /// view.
-pub fn query_index(
+pub fn query_object_group(
     table: &dyn Table,
     applied_index: u64,
     query: &IndexQuery,
@@ -133,11 +133,11 @@ fn execute_query(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse,
             after: start_after,
             limit,
         } => IndexResponse::Stripes(overrides::list(table, *start_after, *limit)?),
-        IndexQuery::StripesAt {
+        IndexQuery::StripesMatching {
             selectors,
             after: start_after,
             limit,
-        } => IndexResponse::StripesAt(secondary_index::rows_matching(
+        } => IndexResponse::StripesMatching(secondary_index::rows_matching(
             table,
             selectors,
             *start_after,
@@ -238,7 +238,9 @@ fn execute_query(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse,
             bucket,
             keys,
             prefixes,
-        } => IndexResponse::ImportState(import::query_state(table, *bucket, keys, prefixes)?),
+        } => {
+            IndexResponse::ImportState(import::query_import_state(table, *bucket, keys, prefixes)?)
+        }
         IndexQuery::ImportProgress { bucket } => {
             IndexResponse::ImportProgress(import::load_progress(table, *bucket)?)
         }
@@ -455,7 +457,7 @@ fn segments_in_range(
     collect_segments(table, manifest, range, &mut None)
 }
 
-/// Like `segments_in_range`. `last_row` caches the most recently read stripe row between calls.
+/// Like `segments_in_range`. `cached_stripe_row` caches the most recently read stripe row between calls.
 fn collect_segments(
     table: &dyn Table,
     manifest: &Manifest,
@@ -464,13 +466,13 @@ fn collect_segments(
 ) -> Result<Vec<Segment>, TableError> {
     let mut collector = SegmentCollector {
         table,
-        last_row,
+        cached_stripe_row: last_row,
         range,
         offset: 0,
         segments: Vec::new(),
     };
     match &manifest.body {
-        Body::Extents(extents) => collector.add(extents)?,
+        Body::Extents(extents) => collector.add_extents(extents)?,
         Body::Parts { upload, parts } => {
             for part in parts {
                 if collector.is_done() {
@@ -480,7 +482,7 @@ fn collect_segments(
                     collector.offset += part.bytes;
                     continue;
                 }
-                collector.add(&part_row(table, *upload, part)?.extents)?;
+                collector.add_extents(&part_row(table, *upload, part)?.extents)?;
             }
         }
     }
@@ -489,7 +491,7 @@ fn collect_segments(
 
 struct SegmentCollector<'a> {
     table: &'a dyn Table,
-    last_row: &'a mut Option<Arc<StripeRow>>,
+    cached_stripe_row: &'a mut Option<Arc<StripeRow>>,
     range: (u64, u64),
     /// Object offset of the next extent.
     offset: u64,
@@ -501,7 +503,7 @@ impl SegmentCollector<'_> {
         self.offset >= self.range.1 || self.segments.len() == SEGMENTS_MAX
     }
 
-    fn add(&mut self, extents: &[Extent]) -> Result<(), TableError> {
+    fn add_extents(&mut self, extents: &[Extent]) -> Result<(), TableError> {
         for extent in extents {
             if self.is_done() {
                 break;
@@ -521,14 +523,18 @@ impl SegmentCollector<'_> {
     }
 
     fn load_stripe_row(&mut self, stripe_id: StripeId) -> Result<Arc<StripeRow>, TableError> {
-        if let Some(row) = self.last_row.as_ref().filter(|row| row.id == stripe_id) {
+        if let Some(row) = self
+            .cached_stripe_row
+            .as_ref()
+            .filter(|row| row.id == stripe_id)
+        {
             return Ok(Arc::clone(row));
         }
         let row: Option<StripeRow> = rows::get(self.table, Space::Stripes, &stripe_id.to_bytes())?;
         let row = row.ok_or_else(|| {
             TableError::Corrupt(format!("the row of stripe {stripe_id} is missing"))
         })?;
-        Ok(Arc::clone(self.last_row.insert(Arc::new(row))))
+        Ok(Arc::clone(self.cached_stripe_row.insert(Arc::new(row))))
     }
 }
 
@@ -580,8 +586,8 @@ fn list_uploads(
     Ok(upload_views)
 }
 
-fn upload_view(key: &[u8], value: &[u8]) -> Result<UploadView, TableError> {
-    let (key, upload) = keys::parse_upload(key)
+fn upload_view(upload_row_key: &[u8], value: &[u8]) -> Result<UploadView, TableError> {
+    let (upload_row_key, upload) = keys::parse_upload(upload_row_key)
         .ok_or_else(|| TableError::Corrupt("invalid row key in the uploads table".into()))?;
     let UploadRow {
         created_ms,
@@ -589,7 +595,7 @@ fn upload_view(key: &[u8], value: &[u8]) -> Result<UploadView, TableError> {
         headers,
     } = rows::decode(value)?;
     Ok(UploadView {
-        key,
+        key: upload_row_key,
         upload,
         created_ms,
         checksum,

@@ -7,7 +7,7 @@
 //! command queues an item for release, it also frees a few rows of older items: slightly more rows
 //! than a typical item has. Thus the queue cannot grow without bound between watermarks.
 
-use super::{IndexTxn, pins, stripes};
+use super::{ObjectGroupTxn, pins, stripes};
 use crate::state::keys::{self, tag, upload_tag};
 use crate::state::rows::{self, GroupHead, ReleaseItem, ReleaseQueueRow, ReplacedRow};
 use crate::table::{ScanControl, Space, Table, TableError};
@@ -23,12 +23,12 @@ const ROWS_FREED_PER_QUEUED_ITEM: usize = 4;
 /// Queues an item for release, and frees a few rows of items that are already releasable. `ordinal`
 /// distinguishes several items that one command queues.
 pub(super) fn queue_release(
-    txn: &mut IndexTxn<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
     command_id: CommandId,
     ordinal: u8,
     item: ReleaseItem,
 ) -> Result<(), TableError> {
-    let key = keys::released(txn.log_index, command_id, ordinal);
+    let key = keys::release_queue_item(txn.log_index, command_id, ordinal);
     rows::put(
         txn.table,
         Space::ReleaseQueue,
@@ -43,7 +43,7 @@ pub(super) fn queue_release(
 
 /// Recomputes the release floor (the log index up to which replaced data may be freed), and frees a
 /// batch of rows. Called after every fence and watermark command.
-pub(super) fn advance_release_floor(txn: &mut IndexTxn<'_>) -> Result<(), TableError> {
+pub(super) fn advance_release_floor(txn: &mut ObjectGroupTxn<'_>) -> Result<(), TableError> {
     let leases = rows::leases(txn.table)?;
     let live_leases = leases
         .values()
@@ -60,7 +60,7 @@ pub(super) fn advance_release_floor(txn: &mut IndexTxn<'_>) -> Result<(), TableE
     free_releasable(txn, ROWS_FREED_PER_WATERMARK)
 }
 
-fn free_releasable(txn: &mut IndexTxn<'_>, mut row_budget: usize) -> Result<(), TableError> {
+fn free_releasable(txn: &mut ObjectGroupTxn<'_>, mut row_budget: usize) -> Result<(), TableError> {
     let initial_freed_below = txn.head.freed_below;
     if txn.head.release_floor < initial_freed_below {
         return Ok(());
@@ -72,8 +72,8 @@ fn free_releasable(txn: &mut IndexTxn<'_>, mut row_budget: usize) -> Result<(), 
         txn.head.freed_below = log_index;
         match free_item(txn, row, &mut row_budget)? {
             None => txn.table.remove(Space::ReleaseQueue, &key),
-            Some(remainder) => {
-                rows::put(txn.table, Space::ReleaseQueue, key, &remainder)?;
+            Some(partly_freed_item) => {
+                rows::put(txn.table, Space::ReleaseQueue, key, &partly_freed_item)?;
                 break;
             }
         }
@@ -87,7 +87,7 @@ fn free_releasable(txn: &mut IndexTxn<'_>, mut row_budget: usize) -> Result<(), 
 /// Returns the row key, log index and row of the oldest queued item, if that index is at or below
 /// the release floor.
 fn next_releasable(
-    txn: &IndexTxn<'_>,
+    txn: &ObjectGroupTxn<'_>,
 ) -> Result<Option<(Vec<u8>, u64, ReleaseQueueRow)>, TableError> {
     let mut next_item = None;
     let start_key = txn.head.freed_below.to_be_bytes();
@@ -125,7 +125,7 @@ pub(super) fn oldest_pending(table: &dyn Table) -> Result<Option<PendingRelease>
 /// Frees as much of the item as `row_budget` allows. Returns the queue row with its updated
 /// progress, or `None` if the item is completely freed.
 fn free_item(
-    txn: &mut IndexTxn<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
     row: ReleaseQueueRow,
     row_budget: &mut usize,
 ) -> Result<Option<ReleaseQueueRow>, TableError> {
@@ -137,7 +137,7 @@ fn free_item(
             free_parts(txn, *upload, numbers, freed_count, row_budget)?
         }
         ReleaseItem::Upload(upload) => free_upload(txn, *upload, row_budget)?,
-        ReleaseItem::Lease(lease) => free_lease(txn, *lease, row_budget)?,
+        ReleaseItem::Lease(lease) => free_lease_and_replies(txn, *lease, row_budget)?,
         ReleaseItem::Moves(epoch) => free_rows(
             txn,
             Space::State,
@@ -156,7 +156,7 @@ fn free_item(
 }
 
 fn free_version(
-    txn: &mut IndexTxn<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
     version: CommandId,
     freed_count: u32,
     row_budget: &mut usize,
@@ -198,7 +198,7 @@ fn free_version(
 }
 
 fn free_extents(
-    txn: &mut IndexTxn<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
     extents: &[Extent],
     freed_count: u32,
     row_budget: &mut usize,
@@ -214,7 +214,7 @@ fn free_extents(
 }
 
 fn free_parts(
-    txn: &mut IndexTxn<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
     upload: UploadId,
     part_numbers: &[u32],
     freed_count: u32,
@@ -230,7 +230,7 @@ fn free_parts(
 }
 
 fn free_upload(
-    txn: &mut IndexTxn<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
     upload: UploadId,
     row_budget: &mut usize,
 ) -> Result<Option<u32>, TableError> {
@@ -247,7 +247,11 @@ fn free_upload(
 
 /// Frees a whole part even if that exceeds `row_budget`, since a part has at most a few hundred
 /// extents.
-fn free_part(txn: &mut IndexTxn<'_>, key: &[u8], row_budget: &mut usize) -> Result<(), TableError> {
+fn free_part(
+    txn: &mut ObjectGroupTxn<'_>,
+    key: &[u8],
+    row_budget: &mut usize,
+) -> Result<(), TableError> {
     let part: Option<tenfour_metadata_client::api::index::Part> =
         rows::get(txn.table, Space::Parts, key)?;
     for extent in part.iter().flat_map(|part| &part.extents) {
@@ -258,8 +262,8 @@ fn free_part(txn: &mut IndexTxn<'_>, key: &[u8], row_budget: &mut usize) -> Resu
     Ok(())
 }
 
-fn free_lease(
-    txn: &mut IndexTxn<'_>,
+fn free_lease_and_replies(
+    txn: &mut ObjectGroupTxn<'_>,
     lease: LeaseId,
     row_budget: &mut usize,
 ) -> Result<Option<u32>, TableError> {
@@ -274,7 +278,7 @@ fn free_lease(
 /// Removes up to `row_budget` rows whose keys begin with `prefix`. Returns `Some(0)` if more rows
 /// may remain, and `None` otherwise.
 fn free_rows(
-    txn: &mut IndexTxn<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
     space: Space,
     prefix: &[u8],
     row_budget: &mut usize,
@@ -288,7 +292,7 @@ fn free_rows(
 }
 
 fn first_keys_with_prefix(
-    txn: &IndexTxn<'_>,
+    txn: &ObjectGroupTxn<'_>,
     space: Space,
     prefix: &[u8],
     limit: usize,

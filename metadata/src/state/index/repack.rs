@@ -4,12 +4,12 @@
 
 use super::release::queue_release;
 use super::versions::{self, FoundVersion};
-use super::{IndexTxn, check_bucket_and_key, reject, slots, stripes};
+use super::{ObjectGroupTxn, check_bucket_and_key, reject, slots, stripes};
 use crate::state::keys;
 use crate::state::rows::{self, LeaseRow, ReleaseItem, VersionRow};
 use crate::table::{ScanControl, Space, Table, TableError};
 use tenfour_metadata_client::api::index::{
-    IndexDone, IndexRejection, IndexReply, RepackPage, Repackable,
+    IndexRejection, IndexReply, IndexSuccess, RepackPage, Repackable,
 };
 
 use tenfour_types::{
@@ -20,9 +20,9 @@ use tenfour_types::{
 const SCANNED_ROWS_MAX: u32 = 1000;
 /// A small object that spans more shards than this is repacked.
 const SHARDS_PER_OBJECT_MAX: u32 = 2;
-/// A well-packed object uses at most this multiple of its size on disk, plus `DISK_BYTES_SLACK`.
+/// A well-packed object uses at most this multiple of its size on disk, plus `SPACE_ALLOWANCE_BYTES`.
 const SPACE_AMPLIFICATION_MAX: u64 = 3;
-const DISK_BYTES_SLACK: u64 = 16 << 10;
+const SPACE_ALLOWANCE_BYTES: u64 = 16 << 10;
 
 /// Scans up to `limit` rows after `start_after`, and returns the objects that should be repacked.
 pub(super) fn find_candidates(
@@ -112,12 +112,12 @@ fn is_poorly_packed(
     let stripe_disk_bytes = Shape::FULL.disk_bytes(data_bytes) as u64;
     let disk_bytes = stripe_disk_bytes * u64::from(*bytes) / u64::from(row.live_bytes.max(1));
     spanned_shard_count > SHARDS_PER_OBJECT_MAX
-        || disk_bytes > SPACE_AMPLIFICATION_MAX * u64::from(*bytes) + DISK_BYTES_SLACK
+        || disk_bytes > SPACE_AMPLIFICATION_MAX * u64::from(*bytes) + SPACE_ALLOWANCE_BYTES
 }
 
 /// Points a version at `new_extents`, provided that it still has `old_extents`.
 pub(super) fn repack(
-    txn: &mut IndexTxn<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
     command_id: CommandId,
     lease: &LeaseRow,
     object: (BucketId, &ObjectKey),
@@ -136,7 +136,7 @@ pub(super) fn repack(
         mut row,
         is_current,
     } = found_version;
-    let validated_stripes = reject!(stripes::check(
+    let validated_stripes = reject!(stripes::validate_stripes(
         txn,
         command_id,
         lease,
@@ -154,5 +154,5 @@ pub(super) fn repack(
         0,
         ReleaseItem::Extents(old_extents.to_vec()),
     )?;
-    Ok(Ok(IndexDone::Done))
+    Ok(Ok(IndexSuccess::Done))
 }

@@ -8,17 +8,17 @@
 
 pub(super) use super::replication_queue::{list_backlogs, list_tasks};
 
-use super::replication_hooks::{enqueue, is_replica, is_tracked};
+use super::replication_hooks::{enqueue, is_replica, is_replication_source};
 use super::replication_queue::{self as queue, TaskId};
 use super::versions::{self, FoundVersion};
-use super::{IndexTxn, check_bucket_and_key, list_versions, malformed, reject};
+use super::{ObjectGroupTxn, check_bucket_and_key, list_versions, malformed, reject};
 use crate::state::keys;
 use crate::table::TableError;
 use tenfour_metadata_client::api::index::replication::{
-    QueueChange, ReplicationStatus, Scan, Task, TaskChange, TaskState,
+    ExistingVersionScan, QueueChange, ReplicationStatus, Task, TaskChange, TaskState,
 };
 use tenfour_metadata_client::api::index::{
-    IndexDone, IndexRejection, IndexReply, VersionListEntry, VersionsRequest,
+    IndexRejection, IndexReply, IndexSuccess, VersionListEntry, VersionsRequest,
 };
 use tenfour_types::{BucketId, ConfigVersion, ObjectKey, VersionId, VersionRef};
 
@@ -27,9 +27,9 @@ const BATCH_VERSIONS: usize = 512;
 /// Maximum length of a stored error message, in characters.
 const ERROR_CHARS_MAX: usize = 300;
 
-pub(super) fn apply(
-    txn: &mut IndexTxn<'_>,
-    config: ConfigVersion,
+pub(super) fn apply_queue_change(
+    txn: &mut ObjectGroupTxn<'_>,
+    sender_config_version: ConfigVersion,
     bucket: BucketId,
     change: &QueueChange,
 ) -> Result<IndexReply, TableError> {
@@ -42,25 +42,27 @@ pub(super) fn apply(
             version,
             change,
         } => return change_task(txn, (bucket, key), *version, change),
-        QueueChange::Scan { .. } | QueueChange::Discard if config != txn.head.config => {
+        QueueChange::Scan { .. } | QueueChange::Discard
+            if sender_config_version != txn.head.config =>
+        {
             let current = txn.head.config;
             return Ok(Err(IndexRejection::StaleConfig { current }));
         }
         QueueChange::Scan { scan, now_ms } => {
-            scan_batch(txn, bucket, scan, *now_ms)?;
+            enqueue_existing_versions_batch(txn, bucket, scan, *now_ms)?;
             let is_finished = queue::load_backlog(txn.table, bucket)?.has_finished(scan.id);
-            return Ok(Ok(IndexDone::Scanned { is_finished }));
+            return Ok(Ok(IndexSuccess::Scanned { is_finished }));
         }
         QueueChange::Discard => discard_batch(txn, bucket)?,
         QueueChange::SetError(error) => queue::update_backlog(txn.table, bucket, |backlog| {
             backlog.error = error.chars().take(ERROR_CHARS_MAX).collect();
         })?,
     }
-    Ok(Ok(IndexDone::Done))
+    Ok(Ok(IndexSuccess::Done))
 }
 
 fn change_task(
-    txn: &mut IndexTxn<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
     object: (BucketId, &ObjectKey),
     version: VersionId,
     change: &TaskChange,
@@ -70,13 +72,13 @@ fn change_task(
     let Some(FoundVersion {
         mut row,
         is_current,
-    }) = found_version.filter(|found_version| is_tracked(&found_version.row.manifest))
+    }) = found_version.filter(|found_version| is_replication_source(&found_version.row.manifest))
     else {
         return Ok(Err(IndexRejection::NoSuchVersion));
     };
     let (bucket, task_id) = (object.0, TaskId::new(object.0, object.1.as_str(), version));
     let pending_task = queue::get(txn.table, TaskState::Pending, task_id)?;
-    let has_revision = |revision: &u64| {
+    let is_pending_at_revision = |revision: &u64| {
         pending_task
             .as_ref()
             .is_some_and(|task| task.revision == *revision)
@@ -87,7 +89,7 @@ fn change_task(
             expected,
             attempt,
         } => {
-            let is_current_revision = revision.as_ref().is_none_or(has_revision);
+            let is_current_revision = revision.as_ref().is_none_or(is_pending_at_revision);
             // Also accept a retransmitted claim: the task then already holds this claim's attempt.
             let can_claim = |task: &Task| {
                 (is_current_revision && task.attempt == *expected)
@@ -98,16 +100,16 @@ fn change_task(
             };
             task.attempt = Some(attempt.clone());
             queue::update_pending(txn.table, bucket, &task)?;
-            return Ok(Ok(IndexDone::Done));
+            return Ok(Ok(IndexSuccess::Done));
         }
         TaskChange::Complete {
             revision,
             replica_id,
             now_ms,
         } => {
-            queue::set_replica_id(txn.table, task_id, replica_id.as_ref())?;
-            if has_revision(revision) {
-                queue::take_any(txn.table, task_id)?;
+            queue::set_destination_version_id(txn.table, task_id, replica_id.as_ref())?;
+            if is_pending_at_revision(revision) {
+                queue::take_task(txn.table, task_id)?;
                 ReplicationStatus::Completed
             } else {
                 // The task changed after the worker read it, so the worker sent outdated attributes
@@ -118,41 +120,41 @@ fn change_task(
             }
         }
         TaskChange::Fail { revision, error } => {
-            let is_current_revision = has_revision(revision);
+            let is_current_revision = is_pending_at_revision(revision);
             let Some(mut task) = pending_task.filter(|_| is_current_revision) else {
-                return Ok(Ok(IndexDone::Done));
+                return Ok(Ok(IndexSuccess::Done));
             };
-            queue::take_any(txn.table, task_id)?;
+            queue::take_task(txn.table, task_id)?;
             task.error = error.chars().take(ERROR_CHARS_MAX).collect();
             queue::insert(txn.table, bucket, TaskState::Failed, &task)?;
             ReplicationStatus::Failed
         }
         TaskChange::Retry => {
             let Some(task) = queue::get(txn.table, TaskState::Failed, task_id)? else {
-                return Ok(Ok(IndexDone::Done));
+                return Ok(Ok(IndexSuccess::Done));
             };
             enqueue(txn, object, &mut row, task.since_ms)?;
             ReplicationStatus::Pending
         }
         TaskChange::Cancel { revision } => {
-            if has_revision(revision) {
+            if is_pending_at_revision(revision) {
                 cancel_task(txn, object, version)?;
             }
-            return Ok(Ok(IndexDone::Done));
+            return Ok(Ok(IndexSuccess::Done));
         }
     };
     new_status.write_to(&mut row.manifest.headers);
     row.put(txn.table, row.row_key(object, is_current))?;
-    Ok(Ok(IndexDone::Done))
+    Ok(Ok(IndexSuccess::Done))
 }
 
 /// Queues the next batch of existing versions. This includes versions that were already replicated,
 /// since the destination may have lost them. Scans in version listing order, so a version keeps its
 /// position if it becomes current or noncurrent during the scan.
-fn scan_batch(
-    txn: &mut IndexTxn<'_>,
+fn enqueue_existing_versions_batch(
+    txn: &mut ObjectGroupTxn<'_>,
     bucket: BucketId,
-    scan: &Scan,
+    scan: &ExistingVersionScan,
     now_ms: u64,
 ) -> Result<(), TableError> {
     if !scan.filters.iter().any(|filter| filter.includes_existing) {
@@ -206,7 +208,7 @@ fn scan_batch(
 }
 
 /// Removes the next batch of tasks. After the last batch, also removes the backlog row.
-fn discard_batch(txn: &mut IndexTxn<'_>, bucket: BucketId) -> Result<(), TableError> {
+fn discard_batch(txn: &mut ObjectGroupTxn<'_>, bucket: BucketId) -> Result<(), TableError> {
     let tasks = queue::first_tasks(txn.table, bucket, BATCH_VERSIONS)?;
     for task in &tasks {
         cancel_task(txn, (bucket, &task.key), task.version)?;
@@ -219,12 +221,12 @@ fn discard_batch(txn: &mut IndexTxn<'_>, bucket: BucketId) -> Result<(), TableEr
 
 /// Removes a version's replication task, even if the version has not reached the destination.
 fn cancel_task(
-    txn: &mut IndexTxn<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
     object: (BucketId, &ObjectKey),
     version: VersionId,
 ) -> Result<(), TableError> {
     let task_id = TaskId::new(object.0, object.1.as_str(), version);
-    queue::take_any(txn.table, task_id)?;
+    queue::take_task(txn.table, task_id)?;
     let Some(FoundVersion {
         mut row,
         is_current,
@@ -234,7 +236,7 @@ fn cancel_task(
     };
     // If the destination already has a copy, mark the version as completed, so that a later
     // replication configuration does not create a duplicate.
-    if queue::replica_id(txn.table, task_id)?.is_some() {
+    if queue::destination_version_id(txn.table, task_id)?.is_some() {
         ReplicationStatus::Completed.write_to(&mut row.manifest.headers);
     } else {
         ReplicationStatus::remove_from(&mut row.manifest.headers);

@@ -1,7 +1,7 @@
 //! Updates the replication queue when an object version is added, changed or removed. The queue's
 //! invariant and its commands are in [`super::replication`].
 
-use super::IndexTxn;
+use super::ObjectGroupTxn;
 use super::dates::cluster_time;
 use super::replication_queue::{self as queue, TaskId};
 use crate::state::rows::VersionRow;
@@ -11,7 +11,7 @@ use tenfour_types::{BucketId, Manifest, ObjectKey, VersionId};
 
 /// Queues a new version if the gateway has marked it as pending.
 pub(super) fn on_version_added(
-    txn: &mut IndexTxn<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
     (bucket, key): (BucketId, &ObjectKey),
     row: &VersionRow,
 ) -> Result<(), TableError> {
@@ -25,12 +25,12 @@ pub(super) fn on_version_added(
 /// Queues a version for replication again after its tags, retention or legal hold have changed.
 /// Updates the replication status in `row`; the caller must write `row` to the table.
 pub(super) fn on_attributes_changed(
-    txn: &mut IndexTxn<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
     object: (BucketId, &ObjectKey),
     row: &mut VersionRow,
 ) -> Result<(), TableError> {
     // After a failover, a replicated bucket has replicas. Every configuration starts with a scan.
-    let is_replicated = is_tracked(&row.manifest)
+    let is_replicated = is_replication_source(&row.manifest)
         || (is_replica(&row.manifest) && queue::load_backlog(txn.table, object.0)?.scan_id != 0);
     if !is_replicated {
         return Ok(());
@@ -42,28 +42,28 @@ pub(super) fn on_attributes_changed(
 /// Approximates the time of the current change: returns the later of the version's modification
 /// time and the cluster time. The cluster time lags by up to half a minute, so for a new version
 /// the result is its modification time.
-fn change_time_ms(txn: &IndexTxn<'_>, row: &VersionRow) -> Result<u64, TableError> {
+fn change_time_ms(txn: &ObjectGroupTxn<'_>, row: &VersionRow) -> Result<u64, TableError> {
     Ok(cluster_time(txn.table)?.max(row.manifest.modified_ms))
 }
 
 /// Removes a version's replication task and its recorded version id at the destination. Called when
 /// the version is deleted, or when a split has moved it to another group.
 pub(super) fn on_version_removed(
-    txn: &mut IndexTxn<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
     (bucket, key): (BucketId, &str),
     version: VersionId,
     manifest: &Manifest,
 ) -> Result<(), TableError> {
-    if is_tracked(manifest) {
+    if is_replication_source(manifest) {
         let task_id = TaskId::new(bucket, key, version);
-        queue::take_any(txn.table, task_id)?;
-        queue::set_replica_id(txn.table, task_id, None)?;
+        queue::take_task(txn.table, task_id)?;
+        queue::set_destination_version_id(txn.table, task_id, None)?;
     }
     Ok(())
 }
 
 /// Whether the version, or its latest change, has not reached the destination yet.
-pub(super) fn is_outstanding(manifest: &Manifest) -> bool {
+pub(super) fn is_awaiting_replication(manifest: &Manifest) -> bool {
     matches!(
         ReplicationStatus::from_headers(&manifest.headers),
         Some(ReplicationStatus::Pending | ReplicationStatus::Failed)
@@ -72,7 +72,7 @@ pub(super) fn is_outstanding(manifest: &Manifest) -> bool {
 
 /// Whether the version is replicated from this cluster, and so may have rows in the queue. False
 /// for a version that was itself received by replication.
-pub(super) fn is_tracked(manifest: &Manifest) -> bool {
+pub(super) fn is_replication_source(manifest: &Manifest) -> bool {
     ReplicationStatus::from_headers(&manifest.headers)
         .is_some_and(|status| status != ReplicationStatus::Replica)
 }
@@ -85,26 +85,31 @@ pub(super) fn is_replica(manifest: &Manifest) -> bool {
 /// keeps the time at which it was first queued, and its current attempt (a worker's claim). Updates
 /// the replication status in `row`; the caller must write `row` to the table.
 pub(super) fn enqueue(
-    txn: &mut IndexTxn<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
     (bucket, key): (BucketId, &ObjectKey),
     row: &mut VersionRow,
     now_ms: u64,
 ) -> Result<(), TableError> {
     let mut task = new_task(txn, key, row, now_ms);
     let task_id = TaskId::new(bucket, key.as_str(), row.attributes.id);
-    if let Some(old_task) = queue::take_any(txn.table, task_id)? {
+    if let Some(old_task) = queue::take_task(txn.table, task_id)? {
         (task.since_ms, task.attempt) = (old_task.since_ms, old_task.attempt);
     }
     ReplicationStatus::Pending.write_to(&mut row.manifest.headers);
     queue::insert(txn.table, bucket, TaskState::Pending, &task)
 }
 
-fn new_task(txn: &IndexTxn<'_>, key: &ObjectKey, row: &VersionRow, since_ms: u64) -> Task {
+fn new_task(
+    txn: &ObjectGroupTxn<'_>,
+    key: &ObjectKey,
+    row: &VersionRow,
+    queued_at_ms: u64,
+) -> Task {
     Task {
         key: key.clone(),
         version: row.attributes.id,
         size: row.manifest.size,
-        since_ms,
+        since_ms: queued_at_ms,
         revision: txn.log_index,
         attempt: None,
         error: String::new(),

@@ -29,7 +29,7 @@ enum RowKind {
     ByAge = 3,
     /// (object key, version) → the destination's version id, if the destination assigns its own
     /// ids. An object's newest version sorts first.
-    ReplicaId = 4,
+    DestinationVersionId = 4,
 }
 
 impl From<TaskState> for RowKind {
@@ -46,7 +46,7 @@ impl RowKind {
         [&[tag::REPLICATION, self as u8][..], &bucket.0.to_be_bytes()].concat()
     }
 
-    fn key_prefix(self, bucket: BucketId, key: &str) -> Vec<u8> {
+    fn object_prefix(self, bucket: BucketId, key: &str) -> Vec<u8> {
         keys::with_terminated_text(self.bucket_prefix(bucket), key)
     }
 }
@@ -75,16 +75,16 @@ impl<'a> TaskId<'a> {
         self.append_to_prefix(kind.bucket_prefix(self.bucket))
     }
 
-    fn replica_id_row_key(self) -> Vec<u8> {
-        let prefix = RowKind::ReplicaId.key_prefix(self.bucket, self.key);
-        let mut row_key = self.row_key(RowKind::ReplicaId);
+    fn destination_version_id_row_key(self) -> Vec<u8> {
+        let prefix = RowKind::DestinationVersionId.object_prefix(self.bucket, self.key);
+        let mut row_key = self.row_key(RowKind::DestinationVersionId);
         for byte in row_key.iter_mut().skip(prefix.len()) {
             *byte = !*byte;
         }
         row_key
     }
 
-    fn age_row_key(self, since_ms: u64) -> Vec<u8> {
+    fn age_index_row_key(self, since_ms: u64) -> Vec<u8> {
         let mut prefix = RowKind::ByAge.bucket_prefix(self.bucket);
         prefix.extend(since_ms.to_be_bytes());
         self.append_to_prefix(prefix)
@@ -121,7 +121,7 @@ pub(super) fn insert(
     let task_id = TaskId::for_task(bucket, task);
     rows::put(table, Space::State, task_id.row_key(state.into()), task)?;
     if state == TaskState::Pending {
-        let age_row_key = task_id.age_row_key(task.since_ms);
+        let age_row_key = task_id.age_index_row_key(task.since_ms);
         rows::put(table, Space::State, age_row_key, &task.key)?;
     }
     update_backlog(table, bucket, |backlog| {
@@ -142,7 +142,7 @@ pub(super) fn update_pending(
 }
 
 /// Removes and returns a version's task, whether it is pending or failed.
-pub(super) fn take_any(
+pub(super) fn take_task(
     table: &mut dyn TableMut,
     task_id: TaskId<'_>,
 ) -> Result<Option<Task>, TableError> {
@@ -152,7 +152,7 @@ pub(super) fn take_any(
         };
         table.remove(Space::State, &task_id.row_key(state.into()));
         if state == TaskState::Pending {
-            table.remove(Space::State, &task_id.age_row_key(task.since_ms));
+            table.remove(Space::State, &task_id.age_index_row_key(task.since_ms));
         }
         update_backlog(table, task_id.bucket, |backlog| {
             let count = task_count_mut(backlog, state);
@@ -171,24 +171,30 @@ fn task_count_mut(backlog: &mut ReplicationBacklog, state: TaskState) -> &mut Ta
     }
 }
 
-pub(super) fn replica_id(
+pub(super) fn destination_version_id(
     table: &dyn Table,
     task_id: TaskId<'_>,
 ) -> Result<Option<String>, TableError> {
-    rows::get(table, Space::State, &task_id.replica_id_row_key())
+    rows::get(
+        table,
+        Space::State,
+        &task_id.destination_version_id_row_key(),
+    )
 }
 
-pub(super) fn set_replica_id(
+pub(super) fn set_destination_version_id(
     table: &mut dyn TableMut,
     task_id: TaskId<'_>,
     new_id: Option<&String>,
 ) -> Result<(), TableError> {
-    let row_key = task_id.replica_id_row_key();
+    let row_key = task_id.destination_version_id_row_key();
     match new_id {
         Some(new_id) => rows::put(table, Space::State, row_key, new_id)?,
         // Remove the row only if it exists. Otherwise, every version that keeps its id at the
         // destination would leave a deletion tombstone in the LSM tree.
-        None if replica_id(table, task_id)?.is_some() => table.remove(Space::State, &row_key),
+        None if destination_version_id(table, task_id)?.is_some() => {
+            table.remove(Space::State, &row_key);
+        }
         None => {}
     }
     Ok(())
@@ -305,7 +311,7 @@ pub(super) fn list_tasks(
             rows_after(table, &prefix, after, PAGE_TASKS_MAX)?
         }
     };
-    let next = listed_tasks
+    let next_cursor = listed_tasks
         .get(PAGE_TASKS_MAX - 1)
         .map(|(cursor, _)| cursor.clone());
     if let Some(owned_slots) = slots::ownership_filter(table)? {
@@ -314,17 +320,20 @@ pub(super) fn list_tasks(
     let mut tasks = Vec::new();
     for (_, task) in listed_tasks {
         let task_id = TaskId::for_task(bucket, &task);
-        let prefix = RowKind::ReplicaId.key_prefix(bucket, task_id.key);
-        let newer_replica = rows_after::<String>(table, &prefix, None, 1)?
+        let prefix = RowKind::DestinationVersionId.object_prefix(bucket, task_id.key);
+        let newest_destination_id_if_newer = rows_after::<String>(table, &prefix, None, 1)?
             .pop()
-            .filter(|(row_key, _)| *row_key < task_id.replica_id_row_key());
+            .filter(|(row_key, _)| *row_key < task_id.destination_version_id_row_key());
         tasks.push(TaskView {
-            replica_id: replica_id(table, task_id)?,
-            newer_replica_id: newer_replica.map(|(_, id)| id),
+            replica_id: destination_version_id(table, task_id)?,
+            newer_replica_id: newest_destination_id_if_newer.map(|(_, id)| id),
             task,
         });
     }
-    Ok(TaskPage { tasks, next })
+    Ok(TaskPage {
+        tasks,
+        next: next_cursor,
+    })
 }
 
 /// Returns a page of pending tasks, each with its pagination cursor (a row key of the age index).
@@ -338,16 +347,17 @@ fn pending_tasks(
     after: Option<&[u8]>,
 ) -> Result<Vec<(Vec<u8>, Task)>, TableError> {
     let age_prefix = RowKind::ByAge.bucket_prefix(bucket);
-    let (mut tasks, mut last_row_keys) = (Vec::new(), BTreeMap::<ObjectKey, Vec<u8>>::new());
+    let (mut tasks, mut last_listed_row_key_by_object) =
+        (Vec::new(), BTreeMap::<ObjectKey, Vec<u8>>::new());
     for (cursor, key) in rows_after::<ObjectKey>(table, &age_prefix, after, PAGE_TASKS_MAX)? {
-        let prefix = RowKind::Pending.key_prefix(bucket, key.as_str());
-        let last_row_key = last_row_keys.get(&key).map(Vec::as_slice);
+        let prefix = RowKind::Pending.object_prefix(bucket, key.as_str());
+        let last_row_key = last_listed_row_key_by_object.get(&key).map(Vec::as_slice);
         let Some((row_key, task)) = rows_after(table, &prefix, last_row_key, 1)?.pop() else {
             return Err(TableError::Corrupt(
                 "the replication queue's age index refers to a missing task".into(),
             ));
         };
-        last_row_keys.insert(key, row_key);
+        last_listed_row_key_by_object.insert(key, row_key);
         tasks.push((cursor, task));
     }
     Ok(tasks)

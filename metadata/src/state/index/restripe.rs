@@ -4,15 +4,17 @@
 use super::query::part_row;
 use super::release::queue_release;
 use super::versions::{self, FoundVersion};
-use super::{IndexTxn, check_bucket_and_key, malformed, reject, stripes};
+use super::{ObjectGroupTxn, check_bucket_and_key, malformed, reject, stripes};
 use crate::state::keys;
 use crate::state::rows::{self, LeaseRow, ReleaseItem};
 use crate::table::{Space, TableError};
-use tenfour_metadata_client::api::index::{IndexDone, IndexRejection, IndexReply, RestripedCopy};
+use tenfour_metadata_client::api::index::{
+    IndexRejection, IndexReply, IndexSuccess, RestripedCopy,
+};
 use tenfour_types::{Body, BucketId, CommandId, ObjectKey, VersionRef};
 
 pub(super) fn restripe(
-    txn: &mut IndexTxn<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
     command_id: CommandId,
     lease: &LeaseRow,
     object: (BucketId, &ObjectKey),
@@ -22,18 +24,18 @@ pub(super) fn restripe(
     reject!(check_bucket_and_key(txn, object)?);
     // An unchanged `manifest.version` guarantees the same data and the same encryption key, even if
     // the data has moved to other stripes in the meantime.
-    let is_source = |FoundVersion { row, .. }: &FoundVersion| {
+    let is_source_of_copy = |FoundVersion { row, .. }: &FoundVersion| {
         row.manifest.version == copy.source && !row.attributes.is_marker
     };
     let Some(FoundVersion {
         mut row,
         is_current,
-    }) = versions::find(txn.table, object, Some(version))?.filter(is_source)
+    }) = versions::find(txn.table, object, Some(version))?.filter(is_source_of_copy)
     else {
         return Ok(Err(IndexRejection::PreconditionFailed));
     };
-    let validate_copy = |txn: &IndexTxn<'_>, size| {
-        stripes::check(txn, command_id, lease, size, &copy.extents, &copy.stripes)
+    let validate_copy = |txn: &ObjectGroupTxn<'_>, size| {
+        stripes::validate_stripes(txn, command_id, lease, size, &copy.extents, &copy.stripes)
     };
     let old_extents = match (&mut row.manifest.body, copy.part) {
         (Body::Extents(extents), None) => {
@@ -67,5 +69,5 @@ pub(super) fn restripe(
     };
     // The old extents stay readable until reads that started earlier have finished.
     queue_release(txn, command_id, 0, ReleaseItem::Extents(old_extents))?;
-    Ok(Ok(IndexDone::Done))
+    Ok(Ok(IndexSuccess::Done))
 }

@@ -2,17 +2,17 @@
 //! scan.
 //!
 //! Invariant: once
-//! [`IndexStripes`](tenfour_metadata_client::api::index::IndexCommand::IndexStripes) has covered
+//! [`IndexStripes`](tenfour_metadata_client::api::index::IndexCommand::BuildStripeIndex) has covered
 //! the whole table, the index matches the rows exactly. From the first `IndexStripes` command on,
 //! every row change also updates the index. The index does not exist before that command, because a
 //! replica that runs an older release would not maintain it.
 
-use super::IndexTxn;
+use super::ObjectGroupTxn;
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{ScanControl, Space, Table, TableError, TableMut};
 use tenfour_metadata_client::api::index::{
-    IndexDone, IndexReply, STRIPES_MAX, StripePage, StripeSelector,
+    IndexReply, IndexSuccess, STRIPES_MAX, StripePage, StripeSelector,
 };
 use tenfour_types::{PlacementGroupId, StripeId, StripeRow};
 
@@ -26,8 +26,8 @@ fn selectors_of(row: &StripeRow) -> Vec<StripeSelector> {
     let overrides = row.overrides.iter();
     let override_selectors = overrides.flat_map(|entry| {
         [
-            StripeSelector::OverrideFrom(row.group, entry.index),
-            StripeSelector::OverrideOn(entry.disk),
+            StripeSelector::OverridesOfSlot(row.group, entry.index),
+            StripeSelector::OverridesToDisk(entry.disk),
         ]
     });
     let mut selectors: Vec<StripeSelector> = std::iter::once(StripeSelector::Group(row.group))
@@ -113,9 +113,9 @@ pub(super) fn update(
 
 /// Adds the next batch of existing stripe rows to the index, for tables that were created before
 /// the index existed.
-pub(super) fn backfill(txn: &mut IndexTxn<'_>, limit: u32) -> Result<IndexReply, TableError> {
+pub(super) fn backfill(txn: &mut ObjectGroupTxn<'_>, limit: u32) -> Result<IndexReply, TableError> {
     let last_indexed = match backfill_progress(txn.table)? {
-        Some(None) => return Ok(Ok(IndexDone::Done)),
+        Some(None) => return Ok(Ok(IndexSuccess::Done)),
         Some(last_indexed) => last_indexed,
         None => None,
     };
@@ -134,7 +134,7 @@ pub(super) fn backfill(txn: &mut IndexTxn<'_>, limit: u32) -> Result<IndexReply,
     for row in &batch {
         update(txn.table, None, Some(row))?;
     }
-    Ok(Ok(IndexDone::Done))
+    Ok(Ok(IndexSuccess::Done))
 }
 
 /// Returns the rows that match the selectors, or `None` while the index is incomplete.
@@ -150,7 +150,7 @@ pub(super) fn rows_matching(
     let StripePage {
         items: mut matching_entries,
         up_to: end_id,
-    } = scan_range(table, selectors, (start_after, None), limit)?;
+    } = scan_index_page(table, selectors, (start_after, None), limit)?;
     matching_entries.dedup_by_key(|(stripe, _)| *stripe);
     let load_row = |(stripe, _): (StripeId, StripeSelector)| {
         rows::get(table, Space::Stripes, &stripe.to_bytes())
@@ -182,10 +182,10 @@ pub(super) fn stripe_ids_of_groups(
     let StripePage {
         items: entries,
         up_to: end_id,
-    } = scan_range(table, &selectors, range, limit)?;
+    } = scan_index_page(table, &selectors, range, limit)?;
     let to_group_entry = |(stripe, selector)| match selector {
         StripeSelector::Group(group) => Some((stripe, group)),
-        StripeSelector::OverrideFrom(..) | StripeSelector::OverrideOn(_) => None,
+        StripeSelector::OverridesOfSlot(..) | StripeSelector::OverridesToDisk(_) => None,
     };
     Ok(Some(StripePage {
         items: entries.into_iter().filter_map(to_group_entry).collect(),
@@ -195,7 +195,7 @@ pub(super) fn stripe_ids_of_groups(
 
 /// Returns about `limit` index entries for the selectors, with stripe ids in `(start_after,
 /// end_id]`, sorted by id.
-fn scan_range(
+fn scan_index_page(
     table: &dyn Table,
     selectors: &[StripeSelector],
     (start_after, end_id): (Option<StripeId>, Option<StripeId>),

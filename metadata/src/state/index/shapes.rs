@@ -9,7 +9,7 @@ use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Space, Table, TableError, TableMut};
 use serde::{Deserialize, Serialize};
-use tenfour_metadata_client::api::index::{IndexDone, IndexReply, STRIPES_MAX, ShapeCounts};
+use tenfour_metadata_client::api::index::{IndexReply, IndexSuccess, STRIPES_MAX, ShapeCounts};
 use tenfour_types::{StripeId, StripeRow};
 
 /// Maximum number of uncounted rows that a query counts itself, without storing the result.
@@ -47,14 +47,17 @@ impl ShapeCounter {
 }
 
 /// Counts the next batch of rows.
-pub(super) fn count_next(table: &mut dyn TableMut, limit: u32) -> Result<IndexReply, TableError> {
+pub(super) fn count_next_batch(
+    table: &mut dyn TableMut,
+    limit: u32,
+) -> Result<IndexReply, TableError> {
     let counter = ShapeCounter::load(table)?.advance(table, limit.clamp(1, STRIPES_MAX as u32))?;
     counter.save(table)?;
-    Ok(Ok(IndexDone::Done))
+    Ok(Ok(IndexSuccess::Done))
 }
 
 /// Records that a row was inserted (`count_delta` is 1) or removed (-1).
-pub(super) fn record(
+pub(super) fn adjust_shape_count(
     table: &mut dyn TableMut,
     row: &StripeRow,
     count_delta: i64,

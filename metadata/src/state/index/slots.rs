@@ -22,7 +22,7 @@ impl KeySlotMap {
         table: &dyn Table,
         own_group_id: MetaGroupId,
     ) -> Result<Option<Self>, TableError> {
-        let slot_owners = table.get(Space::State, &keys::state(tag::SLOTS))?;
+        let slot_owners = table.get(Space::State, &keys::state(tag::KEY_SLOT_OWNERS))?;
         Ok(slot_owners.map(|slot_owners| Self {
             group: own_group_id,
             slot_owners,
@@ -42,7 +42,7 @@ impl KeySlotMap {
     pub(super) fn save(&self, table: &mut dyn crate::table::TableMut) {
         table.put(
             Space::State,
-            keys::state(tag::SLOTS),
+            keys::state(tag::KEY_SLOT_OWNERS),
             self.slot_owners.clone(),
         );
     }
@@ -79,7 +79,7 @@ pub(super) fn ownership_filter(table: &dyn Table) -> Result<Option<KeySlotMap>, 
 
 /// Returns the config version of the last split that this group knows of; 0 before the first split.
 pub(super) fn last_split_version(table: &dyn Table) -> Result<ConfigVersion, TableError> {
-    Ok(rows::get(table, Space::State, &keys::state(tag::GROUPING_VERSION))?.unwrap_or_default())
+    Ok(rows::get(table, Space::State, &keys::state(tag::LAST_SPLIT_VERSION))?.unwrap_or_default())
 }
 
 /// Whether this group may hold rows of stripes created in `origin_group_id`, which is the case if

@@ -4,7 +4,7 @@
 //! The split takes effect at the fence
 //! [`Fence::Split`](tenfour_metadata_client::api::index::Fence::Split), an entry in the parent's
 //! log. Every replica makes a copy of the parent's tables, and applies the parent's log entries to
-//! the copy up to that fence. [`split_off`] then turns the copy into the child's tables. Afterwards
+//! the copy up to that fence. [`convert_to_child_tables`] then turns the copy into the child's tables. Afterwards
 //! each group trims (removes) the rows of the other group's keys.
 //!
 //! A stripe may hold objects of both groups. Both groups then have a row for that stripe. The
@@ -14,12 +14,12 @@
 use super::release::queue_release;
 use super::slots::{self, KeySlotMap, LeavingKeys};
 use super::usage::leaving;
-use super::{IndexTxn, malformed, replication_hooks, stripes};
+use super::{ObjectGroupTxn, malformed, replication_hooks, stripes};
 use crate::state::keys::{self, tag, upload_tag};
 use crate::state::rows::{self, GroupHead, ReleaseItem, ReplacedRow, VersionRow};
 use crate::table::{ScanControl, Space, Table, TableError, TableMut};
 use serde::{Deserialize, Serialize};
-use tenfour_metadata_client::api::index::{IndexDone, IndexReply, STRIPES_MAX};
+use tenfour_metadata_client::api::index::{IndexReply, IndexSuccess, STRIPES_MAX};
 use tenfour_types::limits::KEY_SLOTS;
 use tenfour_types::{Body, ConfigVersion, MetaGroupId};
 
@@ -39,17 +39,17 @@ enum TrimProgress {
 
 /// Records which keys will leave the parent, and starts counting their usage per bucket.
 pub(super) fn start(
-    txn: &mut IndexTxn<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
     parent: MetaGroupId,
     child: MetaGroupId,
-    slots: &[u16],
+    moving_key_slots: &[u16],
 ) -> Result<(), TableError> {
     if parent != txn.head.group {
         return Ok(());
     }
     let leaving_keys = LeavingKeys {
         child,
-        slots: slots.to_vec(),
+        slots: moving_key_slots.to_vec(),
     };
     rows::put(
         txn.table,
@@ -61,7 +61,10 @@ pub(super) fn start(
 }
 
 /// Discards the pending split and its usage counts.
-pub(super) fn cancel(txn: &mut IndexTxn<'_>, parent: MetaGroupId) -> Result<(), TableError> {
+pub(super) fn cancel_pending_split(
+    txn: &mut ObjectGroupTxn<'_>,
+    parent: MetaGroupId,
+) -> Result<(), TableError> {
     if parent != txn.head.group {
         return Ok(());
     }
@@ -73,7 +76,7 @@ pub(super) fn cancel(txn: &mut IndexTxn<'_>, parent: MetaGroupId) -> Result<(), 
 /// Applies the new assignment of key slots to groups. Commands for keys that this group no longer
 /// owns are rejected from now on.
 pub(super) fn apply_split(
-    txn: &mut IndexTxn<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
     child: MetaGroupId,
     assignment: &[MetaGroupId],
     split_version: ConfigVersion,
@@ -95,7 +98,7 @@ pub(super) fn apply_split(
     rows::put(
         txn.table,
         Space::State,
-        keys::state(tag::GROUPING_VERSION),
+        keys::state(tag::LAST_SPLIT_VERSION),
         &split_version,
     )?;
     txn.head.config = txn.head.config.max(split_version);
@@ -109,7 +112,7 @@ pub(super) fn apply_split(
     if is_leaving_usage_known {
         leaving::split_usage(txn.table)?;
     } else {
-        leaving::recount(txn.table)?;
+        leaving::restart_usage_backfill(txn.table)?;
     }
     txn.table
         .remove(Space::State, &keys::state(tag::LEAVING_KEYS));
@@ -129,7 +132,10 @@ pub(super) fn apply_split(
 
 /// Turns a copy of the parent's tables, as of the split, into the child's tables. Idempotent. Every
 /// replica does this locally, with the same result.
-pub fn split_off(table: &mut dyn TableMut, child: MetaGroupId) -> Result<(), TableError> {
+pub fn convert_to_child_tables(
+    table: &mut dyn TableMut,
+    child: MetaGroupId,
+) -> Result<(), TableError> {
     let head = GroupHead::load(table)?;
     if head.group == child {
         return Ok(());
@@ -182,13 +188,13 @@ pub fn is_trimmed(table: &dyn Table, split_version: ConfigVersion) -> Result<boo
 
 /// Removes the next batch of rows whose keys belong to another group. The rows are no longer
 /// needed, because reads of these keys now go to their new group.
-pub(super) fn trim(txn: &mut IndexTxn<'_>, limit: u32) -> Result<IndexReply, TableError> {
+pub(super) fn trim(txn: &mut ObjectGroupTxn<'_>, limit: u32) -> Result<IndexReply, TableError> {
     let limit = (limit as usize).clamp(1, STRIPES_MAX);
     let progress: Option<TrimProgress> =
         rows::get(txn.table, Space::State, &keys::state(tag::TRIM))?;
     let owned_slots = slots::ownership_filter(txn.table)?;
     let (Some(progress), Some(owned_slots)) = (progress, owned_slots) else {
-        return Ok(Ok(IndexDone::Done));
+        return Ok(Ok(IndexSuccess::Done));
     };
     let next_progress = match progress {
         TrimProgress::Versions(start_after) => {
@@ -208,7 +214,7 @@ pub(super) fn trim(txn: &mut IndexTxn<'_>, limit: u32) -> Result<IndexReply, Tab
             leaving::clear(txn.table)?;
         }
     }
-    Ok(Ok(IndexDone::Done))
+    Ok(Ok(IndexSuccess::Done))
 }
 
 type KeyValuePair = (Vec<u8>, Vec<u8>);
@@ -244,7 +250,7 @@ fn scan_unowned_rows(
 }
 
 fn trim_versions(
-    txn: &mut IndexTxn<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
     owned_slots: &KeySlotMap,
     start_after: &[u8],
     limit: usize,
@@ -278,7 +284,7 @@ fn trim_versions(
             }
             continue;
         }
-        let version = manifest.version;
+        let manifest_version = manifest.version;
         let replaced_row = ReplacedRow {
             replaced_at_index: txn.log_index,
             bucket,
@@ -288,10 +294,15 @@ fn trim_versions(
         rows::put(
             txn.table,
             Space::ReplacedVersions,
-            keys::command(version),
+            keys::command(manifest_version),
             &replaced_row,
         )?;
-        queue_release(txn, version, 0, ReleaseItem::Version(version))?;
+        queue_release(
+            txn,
+            manifest_version,
+            0,
+            ReleaseItem::Version(manifest_version),
+        )?;
     }
     Ok(Some(last_key.map_or(
         TrimProgress::Uploads(Vec::new()),
@@ -300,7 +311,7 @@ fn trim_versions(
 }
 
 fn trim_uploads(
-    txn: &mut IndexTxn<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
     owned_slots: &KeySlotMap,
     start_after: &[u8],
     limit: usize,
@@ -323,7 +334,7 @@ fn trim_uploads(
 }
 
 /// Rejects an assignment of key slots to groups that does not have exactly `KEY_SLOTS` entries.
-pub(super) fn check_slots(
+pub(super) fn check_key_slot_count(
     slots: &[MetaGroupId],
 ) -> Result<(), tenfour_metadata_client::api::index::IndexRejection> {
     if slots.len() == usize::from(KEY_SLOTS) {

@@ -12,11 +12,11 @@
 //! written to.
 //!
 //! Fences carry each epoch's slot moves. The metadata group keeps the moves of the last
-//! `MOVE_EPOCHS_MAX` epochs that had any, and rejects commits whose map is older than those epochs.
+//! `RETAINED_MOVE_EPOCHS_MAX` epochs that had any, and rejects commits whose map is older than those epochs.
 //! It also rejects a commit with a shard on a disk that has since been emptied and closed to new
 //! shards, because that disk may leave the cluster at any moment.
 
-use super::{IndexTxn, malformed, reject, secondary_index, shapes, slots};
+use super::{ObjectGroupTxn, malformed, reject, secondary_index, shapes, slots};
 use crate::state::keys;
 use crate::state::rows::{self, GroupHead, LeaseRow};
 use crate::table::{ScanControl, Space, Table, TableError, TableMut};
@@ -45,7 +45,7 @@ impl ValidatedStripes {
         {
             secondary_index::update(table, is_already_stored.then_some(row), Some(row))?;
             if !is_already_stored {
-                shapes::record(table, row, 1)?;
+                shapes::adjust_shape_count(table, row, 1)?;
             }
             rows::put(table, Space::Stripes, row.id.to_bytes().to_vec(), row)?;
         }
@@ -54,8 +54,8 @@ impl ValidatedStripes {
 }
 
 /// Validates a commit's stripes and extents. The extents must add up to `size`.
-pub(super) fn check(
-    txn: &IndexTxn<'_>,
+pub(super) fn validate_stripes(
+    txn: &ObjectGroupTxn<'_>,
     command_id: CommandId,
     lease: &LeaseRow,
     size: u64,
@@ -106,7 +106,7 @@ pub(super) fn check(
 
 /// Validates one stripe, and returns the row to store.
 fn validate_stripe(
-    txn: &IndexTxn<'_>,
+    txn: &ObjectGroupTxn<'_>,
     lease: &LeaseRow,
     submitted_row: &StripeRow,
     referenced_bytes: u64,
@@ -243,7 +243,7 @@ pub(super) fn release_extent(table: &mut dyn TableMut, extent: &Extent) -> Resul
     }
     if row.live_bytes == 0 {
         secondary_index::update(table, Some(&row), None)?;
-        shapes::record(table, &row, -1)?;
+        shapes::adjust_shape_count(table, &row, -1)?;
         table.remove(Space::Stripes, &key);
         return Ok(());
     }

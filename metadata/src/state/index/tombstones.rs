@@ -11,7 +11,9 @@
 use crate::state::{keys, rows};
 use crate::table::{Space, Table, TableError, TableMut};
 use serde::{Deserialize, Serialize};
-use tenfour_metadata_client::api::index::{AttributeChange, IndexCommand, IndexDone, IndexReply};
+use tenfour_metadata_client::api::index::{
+    AttributeChange, IndexCommand, IndexReply, IndexSuccess,
+};
 use tenfour_types::{BucketId, ObjectKey, Versioning};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -65,7 +67,7 @@ pub(super) fn has_client_changes(
 /// Updates the key's tombstone if `command` has deleted a version permanently, or changed the tags
 /// or Object Lock settings of an imported version. Does nothing if the key has no tombstone, or an
 /// active one.
-pub(super) fn record_change(
+pub(super) fn update_after_command(
     table: &mut dyn TableMut,
     command: &IndexCommand,
     reply: &IndexReply,
@@ -73,17 +75,17 @@ pub(super) fn record_change(
     let (object, new_tombstone) = match (command, reply) {
         (
             IndexCommand::DeleteObject { bucket, key, .. },
-            Ok(IndexDone::Deleted { existed: true }),
+            Ok(IndexSuccess::Deleted { existed: true }),
         ) => ((*bucket, key), Tombstone::Active),
         (
             IndexCommand::DeleteVersion {
                 bucket,
                 key,
                 version,
-                marker,
+                marker_params: marker,
                 ..
             },
-            Ok(IndexDone::VersionDeleted { id: Some(_), .. }),
+            Ok(IndexSuccess::VersionDeleted { id: Some(_), .. }),
         ) if version.is_some() || marker.versioning == Versioning::Off => {
             ((*bucket, key), Tombstone::Active)
         }
@@ -97,7 +99,7 @@ pub(super) fn record_change(
                     | AttributeChange::LegalHold(_),
                 ..
             },
-            Ok(IndexDone::Version(id)),
+            Ok(IndexSuccess::Version(id)),
         ) if id.foreign.is_some() => ((*bucket, key), Tombstone::AttributesChanged),
         _ => return Ok(()),
     };

@@ -13,7 +13,7 @@
 
 pub(super) mod leaving;
 
-use super::IndexTxn;
+use super::ObjectGroupTxn;
 use super::slots;
 use crate::state::keys::{self, tag, upload_tag};
 use crate::state::rows::{self, PartHead, VersionRow};
@@ -21,14 +21,14 @@ use crate::table::{ScanControl, Space, Table, TableError, TableMut};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use tenfour_metadata_client::api::index::{
-    BucketUsage, IndexDone, IndexRejection, IndexReply, QuotaShare, STRIPES_MAX, USAGE_BUCKETS_MAX,
-    Usage,
+    BucketUsage, IndexRejection, IndexReply, IndexSuccess, QuotaShare, STRIPES_MAX,
+    USAGE_BUCKETS_MAX, Usage,
 };
 use tenfour_types::{BucketId, MetaGroupId, UploadId};
 
 /// Progress of the usage backfill.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-enum CountProgress {
+enum UsageBackfillProgress {
     /// Versions are counted up to this row key. Counting of uploads has not started.
     Versions(Vec<u8>),
     /// All versions are counted. Uploads are counted up to this row key.
@@ -44,7 +44,7 @@ pub(super) enum UsageRow<'a> {
     Upload(&'a [u8]),
 }
 
-impl CountProgress {
+impl UsageBackfillProgress {
     fn covers(&self, row: UsageRow<'_>) -> bool {
         match (self, row) {
             (Self::All, _) | (Self::Uploads(_), UsageRow::Version(_)) => true,
@@ -55,11 +55,14 @@ impl CountProgress {
     }
 }
 
-fn load_count_progress(table: &dyn Table) -> Result<Option<CountProgress>, TableError> {
-    load_progress(table, tag::COUNT_PROGRESS)
+fn load_count_progress(table: &dyn Table) -> Result<Option<UsageBackfillProgress>, TableError> {
+    load_progress_by_tag(table, tag::USAGE_BACKFILL_PROGRESS)
 }
 
-fn load_progress(table: &dyn Table, tag: u8) -> Result<Option<CountProgress>, TableError> {
+fn load_progress_by_tag(
+    table: &dyn Table,
+    tag: u8,
+) -> Result<Option<UsageBackfillProgress>, TableError> {
     rows::get(table, Space::State, &keys::state(tag))
 }
 
@@ -90,7 +93,7 @@ pub fn object_count(table: &dyn Table) -> Result<u64, TableError> {
 
 /// Whether the usage backfill has finished.
 pub fn is_usage_counted(table: &dyn Table) -> Result<bool, TableError> {
-    Ok(load_count_progress(table)? == Some(CountProgress::All))
+    Ok(load_count_progress(table)? == Some(UsageBackfillProgress::All))
 }
 
 fn load(table: &dyn Table, bucket: BucketId) -> Result<BucketUsage, TableError> {
@@ -158,7 +161,7 @@ pub(super) fn record_move(
     [old_key, new_key]: [&[u8]; 2],
     bytes: u64,
 ) -> Result<(), TableError> {
-    leaving::record_move(table, bucket, [old_key, new_key], bytes)?;
+    leaving::record_row_key_change(table, bucket, [old_key, new_key], bytes)?;
     let Some(progress) = load_count_progress(table)? else {
         return Ok(());
     };
@@ -219,8 +222,8 @@ pub(super) fn check_quota(
 }
 
 /// Sets the group's share of a bucket's quota.
-pub(super) fn set_share(
-    txn: &mut IndexTxn<'_>,
+pub(super) fn set_quota_share(
+    txn: &mut ObjectGroupTxn<'_>,
     bucket: BucketId,
     revision: u64,
     shares: &[(MetaGroupId, QuotaShare)],
@@ -264,7 +267,7 @@ pub(super) fn parts_size_and_count(
 ) -> Result<(u64, u64), TableError> {
     let (prefix, mut bytes, mut part_count) = (keys::command(upload.0), 0u64, 0);
     rows::scan_prefix(table, Space::Parts, &prefix, &prefix, &mut |_, value| {
-        bytes = bytes.saturating_add(rows::decode_head::<PartHead>(value)?.size);
+        bytes = bytes.saturating_add(rows::decode_leading_fields::<PartHead>(value)?.size);
         part_count += 1;
         Ok(ScanControl::Continue)
     })?;
@@ -272,19 +275,19 @@ pub(super) fn parts_size_and_count(
 }
 
 /// Adds the next batch of existing rows to the usage counts.
-pub(super) fn backfill(txn: &mut IndexTxn<'_>, limit: u32) -> Result<IndexReply, TableError> {
+pub(super) fn backfill(txn: &mut ObjectGroupTxn<'_>, limit: u32) -> Result<IndexReply, TableError> {
     let limit = (limit as usize).clamp(1, STRIPES_MAX);
     let owned_slots = slots::ownership_filter(txn.table)?;
     let is_owned_row = |row: UsageRow<'_>| is_owned(owned_slots.as_ref(), row);
     let (batch_usage, new_progress) = match load_count_progress(txn.table)? {
-        None => count_versions(txn.table, &[], limit, &is_owned_row)?,
-        Some(CountProgress::Versions(last_key)) => {
-            count_versions(txn.table, &successor_key(last_key), limit, &is_owned_row)?
+        None => sum_version_usage(txn.table, &[], limit, &is_owned_row)?,
+        Some(UsageBackfillProgress::Versions(last_key)) => {
+            sum_version_usage(txn.table, &successor_key(last_key), limit, &is_owned_row)?
         }
-        Some(CountProgress::Uploads(last_key)) => {
-            count_uploads(txn.table, &successor_key(last_key), limit, &is_owned_row)?
+        Some(UsageBackfillProgress::Uploads(last_key)) => {
+            sum_upload_usage(txn.table, &successor_key(last_key), limit, &is_owned_row)?
         }
-        Some(CountProgress::All) => return Ok(Ok(IndexDone::Done)),
+        Some(UsageBackfillProgress::All) => return Ok(Ok(IndexSuccess::Done)),
     };
     for (bucket, usage) in batch_usage {
         adjust_usage(txn.table, bucket, Usage::default(), usage)?;
@@ -292,10 +295,10 @@ pub(super) fn backfill(txn: &mut IndexTxn<'_>, limit: u32) -> Result<IndexReply,
     rows::put(
         txn.table,
         Space::State,
-        keys::state(tag::COUNT_PROGRESS),
+        keys::state(tag::USAGE_BACKFILL_PROGRESS),
         &new_progress,
     )?;
-    Ok(Ok(IndexDone::Done))
+    Ok(Ok(IndexSuccess::Done))
 }
 
 /// Whether the group owns the row. If `owned_slots` is `None`, the group owns all rows.
@@ -322,12 +325,12 @@ fn add_usage(sums: &mut UsageByBucket, bucket: BucketId, usage: Usage) {
     *sum = sum.saturating_add(usage);
 }
 
-fn count_versions(
+fn sum_version_usage(
     table: &dyn Table,
     start: &[u8],
     limit: usize,
     should_count: &RowFilter<'_>,
-) -> Result<(UsageByBucket, CountProgress), TableError> {
+) -> Result<(UsageByBucket, UsageBackfillProgress), TableError> {
     let (mut sums, mut last_key, mut row_count, mut reached_end) =
         (UsageByBucket::new(), Vec::new(), 0, true);
     table.scan(Space::Objects, start, &mut |key, value| {
@@ -350,21 +353,21 @@ fn count_versions(
     Ok((
         sums,
         if reached_end {
-            CountProgress::Uploads(Vec::new())
+            UsageBackfillProgress::Uploads(Vec::new())
         } else {
-            CountProgress::Versions(last_key)
+            UsageBackfillProgress::Versions(last_key)
         },
     ))
 }
 
 /// Counts the next batch of uploads. Each upload is counted with all its parts, even if that
 /// exceeds `limit`.
-fn count_uploads(
+fn sum_upload_usage(
     table: &dyn Table,
     start: &[u8],
     limit: usize,
     should_count: &RowFilter<'_>,
-) -> Result<(UsageByBucket, CountProgress), TableError> {
+) -> Result<(UsageByBucket, UsageBackfillProgress), TableError> {
     let (mut sums, mut last_key, mut row_budget, mut reached_end) =
         (UsageByBucket::new(), Vec::new(), limit as u64, true);
     table.scan(Space::Uploads, start, &mut |key, _| {
@@ -391,9 +394,9 @@ fn count_uploads(
     Ok((
         sums,
         if reached_end {
-            CountProgress::All
+            UsageBackfillProgress::All
         } else {
-            CountProgress::Uploads(last_key)
+            UsageBackfillProgress::Uploads(last_key)
         },
     ))
 }

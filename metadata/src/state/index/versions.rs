@@ -16,21 +16,21 @@ use super::release::queue_release;
 use super::replication_hooks;
 use super::tombstones;
 use super::usage::{self, UsageRow};
-use super::{IndexTxn, check_bucket_and_key, reject};
+use super::{ObjectGroupTxn, check_bucket_and_key, reject};
 use crate::state::keys;
 use crate::state::rows::{self, ManifestHead, ReleaseItem, ReplacedRow, VersionRow};
 use crate::table::{ScanControl, Space, Table, TableError};
 use tenfour_metadata_client::api::index::replication::ReplicationStatus;
 use tenfour_metadata_client::api::index::{
-    AttributeChange, DeleteConditions, EventKind, EventNotification, IndexDone, IndexRejection,
-    IndexReply, NewVersion, Usage,
+    AttributeChange, DeleteConditions, EventKind, EventNotification, IndexRejection, IndexReply,
+    IndexSuccess, NewVersion, Usage,
 };
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{
     Attributes, BucketId, CommandId, Manifest, ObjectKey, VersionId, VersionRef, Versioning,
 };
 
-pub(super) type ObjectPath<'a> = (BucketId, &'a ObjectKey);
+pub(super) type BucketAndKey<'a> = (BucketId, &'a ObjectKey);
 
 impl VersionRow {
     pub(super) fn usage(&self) -> Usage {
@@ -38,7 +38,7 @@ impl VersionRow {
     }
 
     /// Returns the version's row key.
-    pub(super) fn row_key(&self, (bucket, key): ObjectPath<'_>, is_current: bool) -> Vec<u8> {
+    pub(super) fn row_key(&self, (bucket, key): BucketAndKey<'_>, is_current: bool) -> Vec<u8> {
         if is_current {
             keys::object(bucket, key.as_str())
         } else {
@@ -56,7 +56,7 @@ pub(super) struct FoundVersion {
 /// marker.
 pub(super) fn find(
     table: &dyn Table,
-    object: ObjectPath<'_>,
+    object: BucketAndKey<'_>,
     version: Option<VersionRef>,
 ) -> Result<Option<FoundVersion>, TableError> {
     let (bucket, key) = (object.0, object.1.as_str());
@@ -68,22 +68,23 @@ pub(super) fn find(
             is_current: true,
         }));
     }
-    let load = |id: Option<VersionId>| {
+    let load_noncurrent = |id: Option<VersionId>| {
         id.map_or(Ok(None), |id| {
             VersionRow::get(table, &keys::noncurrent(bucket, key, id))
         })
     };
-    let follow = |pointer_key: Vec<u8>| load(rows::get(table, Space::Objects, &pointer_key)?);
+    let follow_pointer =
+        |pointer_key: Vec<u8>| load_noncurrent(rows::get(table, Space::Objects, &pointer_key)?);
     let mut noncurrent_row = match version {
-        None => load(newest_noncurrent_id(table, object)?)?,
-        Some(VersionRef::Null) => follow(keys::null_version(bucket, key))?,
-        Some(VersionRef::Id(id)) => load(Some(id))?,
+        None => load_noncurrent(newest_noncurrent_id(table, object)?)?,
+        Some(VersionRef::Null) => follow_pointer(keys::null_version_pointer(bucket, key))?,
+        Some(VersionRef::Id(id)) => load_noncurrent(Some(id))?,
         Some(VersionRef::Foreign(_)) => None,
     };
     if noncurrent_row.is_none()
         && let Some(foreign) = version.and_then(VersionRef::to_foreign)
     {
-        noncurrent_row = follow(keys::foreign_version(bucket, key, foreign))?;
+        noncurrent_row = follow_pointer(keys::imported_version_pointer(bucket, key, foreign))?;
     }
     Ok(noncurrent_row.map(|row| FoundVersion {
         row,
@@ -93,7 +94,7 @@ pub(super) fn find(
 
 fn newest_noncurrent_id(
     table: &dyn Table,
-    (bucket, key): ObjectPath<'_>,
+    (bucket, key): BucketAndKey<'_>,
 ) -> Result<Option<VersionId>, TableError> {
     let (prefix, mut newest_id) = (keys::noncurrent_of_key(bucket, key.as_str()), None);
     rows::scan_prefix(table, Space::Objects, &prefix, &prefix, &mut |_, value| {
@@ -122,8 +123,8 @@ impl PriorVersions {
 /// Looks up the existing versions that a new version replaces or makes noncurrent. Rejects the new
 /// version if it would replace a version that Object Lock protects.
 pub(super) fn find_prior_versions(
-    txn: &IndexTxn<'_>,
-    object: ObjectPath<'_>,
+    txn: &ObjectGroupTxn<'_>,
+    object: BucketAndKey<'_>,
     versioning: Versioning,
 ) -> Result<Result<PriorVersions, IndexRejection>, TableError> {
     let newest = find(txn.table, object, None)?;
@@ -148,7 +149,11 @@ pub(super) fn find_prior_versions(
         null_version.as_ref()
     };
     if let Some(found_version) = replaced_version {
-        reject!(check_lock(txn, &found_version.row.attributes, false)?);
+        reject!(check_object_lock(
+            txn,
+            &found_version.row.attributes,
+            false
+        )?);
     }
     let replaced_usage =
         replaced_version.map_or(Usage::default(), |found_version| found_version.row.usage());
@@ -161,9 +166,9 @@ pub(super) fn find_prior_versions(
 
 /// Makes `manifest` the current version, and queues its event notification, if any.
 pub(super) fn add_object(
-    txn: &mut IndexTxn<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
     command_id: CommandId,
-    object: ObjectPath<'_>,
+    object: BucketAndKey<'_>,
     prior_versions: PriorVersions,
     new_version: &NewVersion,
     manifest: &Manifest,
@@ -195,57 +200,62 @@ pub(super) fn add_object(
 /// the new version replaces the key's null version. Any other previously newest version becomes
 /// noncurrent.
 fn add_version(
-    txn: &mut IndexTxn<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
     command_id: CommandId,
-    object: ObjectPath<'_>,
+    object: BucketAndKey<'_>,
     prior_versions: PriorVersions,
     new_version: &NewVersion,
     row: VersionRow,
-    is_marker: bool,
+    is_delete_marker: bool,
 ) -> Result<VersionId, TableError> {
-    let is_versioned = new_version.versioning == Versioning::Enabled;
+    let is_versioning_enabled = new_version.versioning == Versioning::Enabled;
     let newest_id = prior_versions
         .newest
         .as_ref()
         .map(|newest| newest.row.attributes.id);
-    let order = newest_id
+    let min_order = newest_id
         .filter(|id| id.foreign.is_none())
         .map_or(0, |id| id.order.saturating_add(1));
-    let nonce = if is_versioned {
+    let nonce = if is_versioning_enabled {
         new_version.nonce.max(1)
     } else {
         0
     };
-    let order = order
+    let min_order = min_order
         .max(txn.log_index)
         .max(new_version.attributes.id.order);
-    let version_id = VersionId::new(order, nonce);
+    let version_id = VersionId::new(min_order, nonce);
 
     if let Some(null_version) = prior_versions.null_version {
         remove_version_row(txn, command_id, object, null_version)?;
     }
     match prior_versions.newest {
-        Some(newest) if !is_versioned && newest.row.attributes.id.is_null() => {
+        Some(newest) if !is_versioning_enabled && newest.row.attributes.id.is_null() => {
             remove_version_row(txn, command_id, object, newest)?;
         }
-        Some(newest) => supersede(txn, object, newest, row.manifest.modified_ms)?,
+        Some(newest) => make_noncurrent(txn, object, newest, row.manifest.modified_ms)?,
         None => {}
     }
     let attributes = Attributes {
         id: version_id,
-        is_marker,
+        is_marker: is_delete_marker,
         replaced_ms: 0,
         ..row.attributes
     };
-    insert(txn, object, &VersionRow { attributes, ..row }, !is_marker)?;
+    insert(
+        txn,
+        object,
+        &VersionRow { attributes, ..row },
+        !is_delete_marker,
+    )?;
     Ok(version_id)
 }
 
 /// Makes the newest version noncurrent, because a newer one is being added. `replaced_ms` is stored
 /// as the time at which it became noncurrent.
-pub(super) fn supersede(
-    txn: &mut IndexTxn<'_>,
-    object: ObjectPath<'_>,
+pub(super) fn make_noncurrent(
+    txn: &mut ObjectGroupTxn<'_>,
+    object: BucketAndKey<'_>,
     FoundVersion {
         mut row,
         is_current,
@@ -269,8 +279,8 @@ pub(super) fn supersede(
 
 /// Stores a new version's row, and counts its usage.
 pub(super) fn insert(
-    txn: &mut IndexTxn<'_>,
-    object: ObjectPath<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
+    object: BucketAndKey<'_>,
     row: &VersionRow,
     is_current: bool,
 ) -> Result<(), TableError> {
@@ -295,15 +305,15 @@ pub(super) fn insert(
 /// deletes one version.
 #[allow(clippy::too_many_arguments)] // The command's fields, plus the transaction.
 pub(super) fn delete(
-    txn: &mut IndexTxn<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
     command_id: CommandId,
-    object: ObjectPath<'_>,
+    object: BucketAndKey<'_>,
     version: Option<VersionRef>,
     conditions: &DeleteConditions,
-    marker_version: &NewVersion,
+    marker_params: &NewVersion,
     deleted_ms: u64,
     bypass_governance: bool,
-    marker_status: Option<ReplicationStatus>,
+    marker_replication_status: Option<ReplicationStatus>,
 ) -> Result<IndexReply, TableError> {
     reject!(check_bucket_and_key(txn, object)?);
     // Without a version id, the request refers to the current object.
@@ -316,22 +326,22 @@ pub(super) fn delete(
         found_version.as_ref()
     )?);
 
-    let is_permanent = version.is_some() || marker_version.versioning == Versioning::Off;
-    let id_and_is_marker = if is_permanent {
+    let is_permanent = version.is_some() || marker_params.versioning == Versioning::Off;
+    let deleted_or_added_version = if is_permanent {
         let Some(found_version) = found_version else {
-            return Ok(Ok(IndexDone::VersionDeleted {
+            return Ok(Ok(IndexSuccess::VersionDeleted {
                 id: None,
                 is_marker: false,
             }));
         };
-        reject!(check_lock(
+        reject!(check_object_lock(
             txn,
             &found_version.row.attributes,
             bypass_governance
         )?);
         let attributes = &found_version.row.attributes;
         let deleted_id_and_is_marker = (attributes.id, attributes.is_marker);
-        if let Some(notification) = &marker_version.notification {
+        if let Some(notification) = &marker_params.notification {
             events::enqueue(
                 txn,
                 notification.clone(),
@@ -343,9 +353,9 @@ pub(super) fn delete(
         delete_permanently(txn, command_id, object, found_version)?;
         deleted_id_and_is_marker
     } else {
-        let prior_versions = reject!(find_prior_versions(txn, object, marker_version.versioning)?);
+        let prior_versions = reject!(find_prior_versions(txn, object, marker_params.versioning)?);
         let mut manifest = Manifest::delete_marker(command_id, deleted_ms);
-        if let Some(status) = marker_status {
+        if let Some(status) = marker_replication_status {
             status.write_to(&mut manifest.headers);
         }
         let row = VersionRow {
@@ -357,11 +367,11 @@ pub(super) fn delete(
             command_id,
             object,
             prior_versions,
-            marker_version,
+            marker_params,
             row,
             true,
         )?;
-        if let Some(notification) = &marker_version.notification {
+        if let Some(notification) = &marker_params.notification {
             let kind = match notification.kind {
                 EventKind::Expired => EventKind::ExpiredMarkerCreated,
                 _ => EventKind::MarkerCreated,
@@ -384,16 +394,16 @@ pub(super) fn delete(
         }
         (version_id, true)
     };
-    Ok(Ok(IndexDone::VersionDeleted {
-        id: Some(id_and_is_marker.0),
-        is_marker: id_and_is_marker.1,
+    Ok(Ok(IndexSuccess::VersionDeleted {
+        id: Some(deleted_or_added_version.0),
+        is_marker: deleted_or_added_version.1,
     }))
 }
 
 /// Changes a version's tags, ACL grants, legal hold or retention.
 pub(super) fn change_attributes(
-    txn: &mut IndexTxn<'_>,
-    object: ObjectPath<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
+    object: BucketAndKey<'_>,
     version: Option<VersionRef>,
     change: &AttributeChange,
     notification: Option<&EventNotification>,
@@ -475,12 +485,12 @@ pub(super) fn change_attributes(
             &row.manifest,
         )?;
     }
-    Ok(Ok(IndexDone::Version(id)))
+    Ok(Ok(IndexSuccess::Version(id)))
 }
 
 fn check_delete_conditions(
-    txn: &IndexTxn<'_>,
-    object: ObjectPath<'_>,
+    txn: &ObjectGroupTxn<'_>,
+    object: BucketAndKey<'_>,
     conditions: &DeleteConditions,
     found_version: Option<&FoundVersion>,
 ) -> Result<Result<(), IndexRejection>, TableError> {
@@ -504,7 +514,7 @@ fn check_delete_conditions(
     // not delete a version until it has been replicated.
     let awaits_replication = (conditions.is_noncurrent || conditions.is_only_version)
         && found_version.is_some_and(|found_version| {
-            replication_hooks::is_outstanding(&found_version.row.manifest)
+            replication_hooks::is_awaiting_replication(&found_version.row.manifest)
         });
     let conditions_hold = !awaits_replication
         && field_matches(conditions.size, |manifest| manifest.size)
@@ -521,7 +531,7 @@ fn check_delete_conditions(
     })
 }
 
-fn is_only_version(table: &dyn Table, (bucket, key): ObjectPath<'_>) -> Result<bool, TableError> {
+fn is_only_version(table: &dyn Table, (bucket, key): BucketAndKey<'_>) -> Result<bool, TableError> {
     let (prefix, mut version_count) = (keys::noncurrent_of_key(bucket, key.as_str()), 0);
     version_count += u32::from(
         table
@@ -541,7 +551,7 @@ fn is_only_version(table: &dyn Table, (bucket, key): ObjectPath<'_>) -> Result<b
 
 fn is_noncurrent(
     table: &dyn Table,
-    object: ObjectPath<'_>,
+    object: BucketAndKey<'_>,
     found_version: Option<&FoundVersion>,
 ) -> Result<bool, TableError> {
     let version_id_of = |found_version: &FoundVersion| found_version.row.attributes.id;
@@ -552,8 +562,8 @@ fn is_noncurrent(
 }
 
 /// Rejects the removal of a version that Object Lock protects, by retention or by a legal hold.
-pub(super) fn check_lock(
-    txn: &IndexTxn<'_>,
+pub(super) fn check_object_lock(
+    txn: &ObjectGroupTxn<'_>,
     attributes: &Attributes,
     bypass_governance: bool,
 ) -> Result<Result<(), IndexRejection>, TableError> {
@@ -571,9 +581,9 @@ pub(super) fn check_lock(
 /// Removes a version permanently. The newest remaining version becomes current, unless it is a
 /// delete marker.
 pub(super) fn delete_permanently(
-    txn: &mut IndexTxn<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
     command_id: CommandId,
-    object: ObjectPath<'_>,
+    object: BucketAndKey<'_>,
     found_version: FoundVersion,
 ) -> Result<(), TableError> {
     let newest_id = find(txn.table, object, None)?.map(|newest| newest.row.attributes.id);
@@ -607,9 +617,9 @@ pub(super) fn delete_permanently(
 
 /// Removes a version and queues its data for release, without making another version current.
 fn remove_version_row(
-    txn: &mut IndexTxn<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
     command_id: CommandId,
-    object: ObjectPath<'_>,
+    object: BucketAndKey<'_>,
     FoundVersion { row, is_current }: FoundVersion,
 ) -> Result<(), TableError> {
     let row_key = row.row_key(object, is_current);
@@ -633,17 +643,21 @@ fn remove_version_row(
 
 /// Returns the row key of the pointer row that locates a noncurrent version. Only null and imported
 /// versions have one.
-fn pointer_key((bucket, key): ObjectPath<'_>, id: VersionId) -> Option<Vec<u8>> {
+fn pointer_key((bucket, key): BucketAndKey<'_>, id: VersionId) -> Option<Vec<u8>> {
     match id.to_ref() {
-        VersionRef::Null => Some(keys::null_version(bucket, key.as_str())),
-        VersionRef::Foreign(foreign) => Some(keys::foreign_version(bucket, key.as_str(), foreign)),
+        VersionRef::Null => Some(keys::null_version_pointer(bucket, key.as_str())),
+        VersionRef::Foreign(foreign) => Some(keys::imported_version_pointer(
+            bucket,
+            key.as_str(),
+            foreign,
+        )),
         VersionRef::Id(_) => None,
     }
 }
 
 fn put_noncurrent(
-    txn: &mut IndexTxn<'_>,
-    object: ObjectPath<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
+    object: BucketAndKey<'_>,
     row: &VersionRow,
 ) -> Result<(), TableError> {
     let id = row.attributes.id;
@@ -653,7 +667,7 @@ fn put_noncurrent(
     row.put(txn.table, row.row_key(object, false))
 }
 
-fn remove_noncurrent(txn: &mut IndexTxn<'_>, object: ObjectPath<'_>, id: VersionId) {
+fn remove_noncurrent(txn: &mut ObjectGroupTxn<'_>, object: BucketAndKey<'_>, id: VersionId) {
     if let Some(pointer_key) = pointer_key(object, id) {
         txn.table.remove(Space::Objects, &pointer_key);
     }
@@ -668,9 +682,9 @@ fn remove_noncurrent(txn: &mut IndexTxn<'_>, object: ObjectPath<'_>, id: Version
 /// Must be called at most once per command, since it always queues with ordinal 0. That holds
 /// because a command removes at most one version.
 pub(super) fn queue_version_release(
-    txn: &mut IndexTxn<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
     command_id: CommandId,
-    (bucket, key): ObjectPath<'_>,
+    (bucket, key): BucketAndKey<'_>,
     VersionRow {
         attributes,
         manifest,
@@ -679,7 +693,7 @@ pub(super) fn queue_version_release(
     if attributes.is_marker {
         return Ok(());
     }
-    let version = manifest.version;
+    let manifest_version = manifest.version;
     let replaced_row = ReplacedRow {
         replaced_at_index: txn.log_index,
         bucket,
@@ -689,8 +703,8 @@ pub(super) fn queue_version_release(
     rows::put(
         txn.table,
         Space::ReplacedVersions,
-        keys::command(version),
+        keys::command(manifest_version),
         &replaced_row,
     )?;
-    queue_release(txn, command_id, 0, ReleaseItem::Version(version))
+    queue_release(txn, command_id, 0, ReleaseItem::Version(manifest_version))
 }

@@ -2,11 +2,11 @@
 //! are complete.
 
 use super::cluster::GroupZero;
-use super::model::{ops, replay};
+use super::model::{ops, run_ops_against_model};
 use crate::state::{
-    backup_series, backups, cluster_config, cluster_map, cluster_overview, init_index,
-    last_backup_before_restore, last_fence, pending_fences, prepare_restored_state,
-    reset_series_after_restore, resume_fences,
+    backup_series, backups, cluster_config, cluster_map, cluster_overview,
+    init_object_group_tables, last_backup_before_restore, last_fence, pending_fences,
+    prepare_restored_state, reset_series_after_restore, resume_fences,
 };
 use crate::table::{
     FjallStore, MemoryStore, Overlay, Store, digest, read_increment, write_increment,
@@ -29,14 +29,14 @@ proptest! {
         ops in ops(120),
         backup_points in prop::collection::vec(any::<prop::sample::Index>(), 1..6),
     ) {
-        let changes_per_command = replay(&ops).changes;
+        let changes_per_command = run_ops_against_model(&ops).changes_per_command;
         let mut backup_log_indexes: BTreeSet<u64> = backup_points.iter().map(|point| point.index(changes_per_command.len()) as u64 + 1).collect();
         backup_log_indexes.insert(changes_per_command.len() as u64);
         let directory = tempfile::tempdir().unwrap();
         let (store, restored_store) = (FjallStore::open(directory.path()).unwrap(), MemoryStore::new());
         let initial_changes = store.read(|table| {
             let mut overlay = Overlay::new(table);
-            init_index(&mut overlay, super::GROUP)?;
+            init_object_group_tables(&mut overlay, super::GROUP)?;
             Ok(overlay.into_changes())
         });
         store.commit(initial_changes.unwrap()).unwrap();
@@ -128,7 +128,12 @@ fn only_one_concurrent_backup_starts_and_newest_complete_backups_are_kept() {
 
 /// Returns the command that finishes a backup taken at `log_index`. The log index is also used as
 /// the backup's timestamp.
-fn finish_command(number: u64, log_index: u64, is_full: bool, keep_from_ms: u64) -> ClusterCommand {
+fn finish_backup_command(
+    number: u64,
+    log_index: u64,
+    is_full: bool,
+    keep_from_ms: u64,
+) -> ClusterCommand {
     let applied_indexes = vec![(MetaGroupId(1), log_index)];
     let backup = BackupInfo {
         number,
@@ -176,7 +181,7 @@ impl GroupZero {
 fn incremental_backups_are_kept_with_their_base_and_can_finish_during_a_full_backup() {
     let mut group_0 = GroupZero::new();
     let incremental_without_base = group_0.start_backup(false);
-    let reply = group_0.run(finish_command(incremental_without_base, 1, false, 0));
+    let reply = group_0.run(finish_backup_command(incremental_without_base, 1, false, 0));
     assert_eq!(
         reply,
         Err(ClusterRejection::BackupSuperseded),
@@ -184,12 +189,12 @@ fn incremental_backups_are_kept_with_their_base_and_can_finish_during_a_full_bac
     );
     let first_full_backup = group_0.start_backup(true);
     group_0
-        .run(finish_command(first_full_backup, 10, true, 0))
+        .run(finish_backup_command(first_full_backup, 10, true, 0))
         .unwrap();
     for log_index in [20, 30] {
         let number = group_0.start_backup(false);
         group_0
-            .run(finish_command(number, log_index, false, 0))
+            .run(finish_backup_command(number, log_index, false, 0))
             .unwrap();
     }
     // This full backup takes its snapshot at log index 35, but finishes after the next incremental
@@ -197,7 +202,7 @@ fn incremental_backups_are_kept_with_their_base_and_can_finish_during_a_full_bac
     let second_full_backup = group_0.start_backup(true);
     let next_incremental_backup = group_0.start_backup(false);
     group_0
-        .run(finish_command(next_incremental_backup, 40, false, 0))
+        .run(finish_backup_command(next_incremental_backup, 40, false, 0))
         .unwrap();
     let series = backup_series(&group_0.table).unwrap();
     assert!(
@@ -206,7 +211,7 @@ fn incremental_backups_are_kept_with_their_base_and_can_finish_during_a_full_bac
             && series.is_obsolete(incremental_without_base)
     );
     group_0
-        .run(finish_command(second_full_backup, 35, true, 0))
+        .run(finish_backup_command(second_full_backup, 35, true, 0))
         .unwrap();
     let series = backup_series(&group_0.table).unwrap();
     assert!(!series.is_full_in_progress());
@@ -221,11 +226,11 @@ fn incremental_backups_are_kept_with_their_base_and_can_finish_during_a_full_bac
     let (abandoned_backup, third_full_backup) =
         (group_0.start_backup(true), group_0.start_backup(true));
     assert_eq!(
-        group_0.run(finish_command(abandoned_backup, 50, true, 0)),
+        group_0.run(finish_backup_command(abandoned_backup, 50, true, 0)),
         Err(ClusterRejection::BackupSuperseded)
     );
     group_0
-        .run(finish_command(third_full_backup, 50, true, 45))
+        .run(finish_backup_command(third_full_backup, 50, true, 45))
         .unwrap();
     assert_eq!(
         group_0.retained_backups(),
@@ -237,7 +242,7 @@ fn incremental_backups_are_kept_with_their_base_and_can_finish_during_a_full_bac
     for iteration in 0..10 {
         let number = group_0.start_backup(true);
         group_0
-            .run(finish_command(
+            .run(finish_backup_command(
                 number,
                 60 + iteration,
                 true,
@@ -254,11 +259,11 @@ fn incremental_backups_are_kept_with_their_base_and_can_finish_during_a_full_bac
             }
         );
     }
-    let legacy_finish = ClusterCommand::FinishBackup {
+    let finish_without_series = ClusterCommand::FinishBackup {
         backup: backup_info(group_0.start_backup(false)),
     };
     assert_eq!(
-        group_0.run(legacy_finish),
+        group_0.run(finish_without_series),
         Err(ClusterRejection::BackupSuperseded),
         "a backup started below feature level 3 cannot finish once full backups are recorded"
     );
@@ -269,7 +274,7 @@ fn restore_keeps_needed_backups_and_starts_new_series() {
     let mut group_0 = GroupZero::new();
     let first_full_backup = group_0.start_backup(true);
     group_0
-        .run(finish_command(first_full_backup, 10, true, 0))
+        .run(finish_backup_command(first_full_backup, 10, true, 0))
         .unwrap();
     let snapshot = group_0.table.clone();
     // Go back to the earlier tables, as a restore of the incremental backup would. They do not list
@@ -301,7 +306,7 @@ fn restore_keeps_needed_backups_and_starts_new_series() {
     );
     let next_incremental_backup = group_0.start_backup(false);
     assert_eq!(
-        group_0.run(finish_command(next_incremental_backup, 40, false, 0)),
+        group_0.run(finish_backup_command(next_incremental_backup, 40, false, 0)),
         Err(ClusterRejection::BackupSuperseded)
     );
 }
@@ -320,7 +325,7 @@ fn restore_never_reissues_ids() {
     let disks = vec![(NodeId(1), DiskId(11)), (NodeId(2), DiskId(1_000_003))];
     let used_ids = UsedIds {
         lease: LeaseId(old_lease.0 + 50),
-        backup: 30,
+        highest_backup_number: 30,
         disks,
     };
     assert_eq!(last_backup_before_restore(&group_0.table).unwrap(), None);
@@ -403,19 +408,19 @@ fn restore_detects_replaced_disk_after_earlier_replacements() {
 }
 
 #[test]
-fn fences_resume_unless_a_group_is_too_far_behind() {
+fn fences_resume_after_restore_unless_a_group_is_ahead_or_too_far_behind() {
     let (mut group_0, groups) = (GroupZero::new(), [MetaGroupId(1), MetaGroupId(2)]);
-    let mut replicas = groups.map(super::cluster::empty_replica);
-    for (group, replica) in groups.into_iter().zip(&mut replicas) {
-        group_0.apply_fences(group, replica);
+    let mut group_replicas = groups.map(super::cluster::empty_replica);
+    for (group, replica) in groups.into_iter().zip(&mut group_replicas) {
+        group_0.deliver_pending_fences(group, replica);
     }
     // The second group receives no further fences.
     group_0.register(1, &[11]).unwrap();
-    group_0.apply_fences(groups[0], &mut replicas[0]);
+    group_0.deliver_pending_fences(groups[0], &mut group_replicas[0]);
     let last_fence_number = |replica: &super::Replica| last_fence(&replica.table).unwrap();
     let (newer_fence, older_fence) = (
-        last_fence_number(&replicas[0]),
-        last_fence_number(&replicas[1]),
+        last_fence_number(&group_replicas[0]),
+        last_fence_number(&group_replicas[1]),
     );
     assert!(newer_fence > older_fence);
     let mut restored_table = group_0.table.clone();
@@ -442,7 +447,7 @@ fn fences_resume_unless_a_group_is_too_far_behind() {
         resume_fences(&mut group_0.table.clone(), &inconsistent_fences).unwrap(),
         Some(groups[0])
     );
-    group_0.apply_fences(groups[1], &mut replicas[1]);
+    group_0.deliver_pending_fences(groups[1], &mut group_replicas[1]);
     assert_eq!(
         resume_fences(&mut group_0.table, &last_fences).unwrap(),
         Some(groups[1])

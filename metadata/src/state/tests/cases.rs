@@ -2,22 +2,22 @@
 //! 0). Each test covers one rule.
 
 use super::*;
-use tenfour_metadata_client::api::index::{IndexDone, IndexRejection, SlotMove};
+use tenfour_metadata_client::api::index::{IndexRejection, IndexSuccess, SlotMove};
 use tenfour_types::{DiskId, Override, ShardIndex};
 
 #[test]
 fn duplicate_commit_after_another_put_applies_once() {
     let mut replica = Replica::new();
     let first_put = put_envelope(id(1, 1), "k", 100, etag(1));
-    assert_eq!(replica.apply(&first_put), Ok(IndexDone::Done));
+    assert_eq!(replica.apply(&first_put), Ok(IndexSuccess::Done));
     assert_eq!(
         replica.apply(&put_envelope(id(2, 1), "k", 200, etag(2))),
-        Ok(IndexDone::Done)
+        Ok(IndexSuccess::Done)
     );
     let table_before = replica.table.clone();
     assert_eq!(
         replica.apply(&first_put),
-        Ok(IndexDone::Done),
+        Ok(IndexSuccess::Done),
         "a duplicate should get the original reply"
     );
     assert_eq!(
@@ -37,9 +37,9 @@ fn repeated_command_returns_original_reply() {
     let put_if_absent = put_command(id(1, 1), "k", 5, etag(1), Precondition::Absent);
     assert_eq!(
         replica.run(id(1, 1), put_if_absent.clone()),
-        Ok(IndexDone::Done)
+        Ok(IndexSuccess::Done)
     );
-    assert_eq!(replica.run(id(1, 1), put_if_absent), Ok(IndexDone::Done));
+    assert_eq!(replica.run(id(1, 1), put_if_absent), Ok(IndexSuccess::Done));
     let rejected_put = put_command(id(1, 2), "k", 5, etag(1), Precondition::Absent);
     assert_eq!(
         replica.run(id(1, 2), rejected_put.clone()),
@@ -47,7 +47,7 @@ fn repeated_command_returns_original_reply() {
     );
     assert_eq!(
         replica.run(id(1, 3), delete_command("k")),
-        Ok(IndexDone::Deleted { existed: true })
+        Ok(IndexSuccess::Deleted { existed: true })
     );
     assert_eq!(
         replica.run(id(1, 2), rejected_put),
@@ -57,7 +57,7 @@ fn repeated_command_returns_original_reply() {
     assert_eq!(replica.object("k"), None);
     assert_eq!(
         replica.run(id(1, 4), delete_command("k")),
-        Ok(IndexDone::Deleted { existed: false })
+        Ok(IndexSuccess::Deleted { existed: false })
     );
 }
 
@@ -75,7 +75,7 @@ fn late_duplicate_is_not_applied_after_bucket_reopens() {
     );
     assert_eq!(
         replica.apply(&put_envelope(id(1, 2), "k", 5, etag(1))),
-        Ok(IndexDone::Done)
+        Ok(IndexSuccess::Done)
     );
     replica.fence(Fence::BucketRemoved(BUCKET));
     assert_eq!(
@@ -97,16 +97,16 @@ fn stale_config_is_rejected_without_recording_reply() {
     assert_eq!(replica.apply(&put), stale_config_error);
     assert_eq!(replica.table, table_before);
     put.config = ConfigVersion(3);
-    assert_eq!(replica.apply(&put), Ok(IndexDone::Done));
+    assert_eq!(replica.apply(&put), Ok(IndexSuccess::Done));
 }
 
 #[test]
-fn ended_lease_still_gets_recorded_replies_but_cannot_commit() {
+fn after_lease_ends_duplicates_get_recorded_replies_and_new_commands_fail() {
     let mut replica = Replica::new();
     let committed_put = put_envelope(id(1, 1), "k", 5, etag(1));
-    assert_eq!(replica.apply(&committed_put), Ok(IndexDone::Done));
+    assert_eq!(replica.apply(&committed_put), Ok(IndexSuccess::Done));
     replica.fence(Fence::LeaseEnded(LeaseId(1)));
-    assert_eq!(replica.apply(&committed_put), Ok(IndexDone::Done));
+    assert_eq!(replica.apply(&committed_put), Ok(IndexSuccess::Done));
     assert_eq!(
         replica.apply(&put_envelope(id(1, 2), "k", 5, etag(1))),
         Err(IndexRejection::LeaseEnded)
@@ -149,19 +149,22 @@ fn watermark_prunes_replies_and_rejects_older_command_ids() {
     );
     assert_eq!(
         replica.apply(&put_envelope(id(1, 8), "k", 5, etag(1))),
-        Ok(IndexDone::Done),
+        Ok(IndexSuccess::Done),
         "the reply for the command id equal to the watermark should not have been pruned"
     );
-    let mut late_put = put_envelope(id(1, 11), "k", 5, etag(1));
+    let mut put_with_old_stripe = put_envelope(id(1, 11), "k", 5, etag(1));
     if let IndexCommand::PutObject {
         manifest, stripes, ..
-    } = &mut late_put.command
+    } = &mut put_with_old_stripe.command
     {
         let (stripe_row, extent) = stripe(id(1, 7), 5, 5);
         (*stripes, manifest.body) = (vec![stripe_row], Body::Extents(vec![extent]));
     }
     assert!(
-        matches!(replica.apply(&late_put), Err(IndexRejection::Malformed(_))),
+        matches!(
+            replica.apply(&put_with_old_stripe),
+            Err(IndexRejection::Malformed(_))
+        ),
         "a stripe whose id is below the watermark should be rejected"
     );
     // Publishing a lower watermark changes nothing.
@@ -191,7 +194,10 @@ fn put_preconditions_are_enforced() {
         put(&mut replica, Precondition::Version(id(1, 1))),
         Err(IndexRejection::PreconditionFailed)
     );
-    assert_eq!(put(&mut replica, Precondition::Absent), Ok(IndexDone::Done));
+    assert_eq!(
+        put(&mut replica, Precondition::Absent),
+        Ok(IndexSuccess::Done)
+    );
     let (version, _) = replica.object("k").unwrap();
     for (precondition, is_satisfied) in [
         (Precondition::Absent, false),
@@ -203,7 +209,7 @@ fn put_preconditions_are_enforced() {
         (Precondition::None, true),
     ] {
         let expected = if is_satisfied {
-            Ok(IndexDone::Done)
+            Ok(IndexSuccess::Done)
         } else {
             Err(IndexRejection::PreconditionFailed)
         };
@@ -216,24 +222,25 @@ fn put_preconditions_are_enforced() {
 }
 
 #[test]
-fn key_of_another_group_is_rejected_once_slots_are_known() {
+fn key_of_another_group_is_rejected_once_key_slots_are_assigned() {
     let mut replica = Replica::new();
     replica
         .apply(&put_envelope(id(1, 1), "a", 5, etag(1)))
         .unwrap();
-    replica.fence(Fence::Slots(
+    replica.fence(Fence::KeySlotOwners(
         (0..1024).map(|slot| MetaGroupId(slot % 2 + 1)).collect(),
     ));
-    let is_owned_by_key: Vec<bool> = (2..40)
+    let ownership_results: Vec<bool> = (2..40)
         .map(|sequence| {
             let object_key = format!("key-{sequence}");
-            let is_owned = tenfour_types::key_slot(BUCKET, &object_key).is_multiple_of(2);
+            let belongs_to_this_group =
+                tenfour_types::key_slot(BUCKET, &object_key).is_multiple_of(2);
             let reply = replica.apply(&put_envelope(id(1, sequence), &object_key, 5, etag(1)));
-            assert_eq!(reply.is_ok(), is_owned, "{object_key}");
-            is_owned
+            assert_eq!(reply.is_ok(), belongs_to_this_group, "{object_key}");
+            belongs_to_this_group
         })
         .collect();
-    assert!(is_owned_by_key.contains(&true) && is_owned_by_key.contains(&false));
+    assert!(ownership_results.contains(&true) && ownership_results.contains(&false));
 }
 
 #[test]
@@ -261,9 +268,12 @@ fn inconsistent_commands_are_rejected() {
         ("a stripe that no extent references", |_, stripes| {
             stripes.push(stripe(id(1, 50), 0, 5).0);
         }),
-        ("an extent that ends beyond its stripe's data", |_, stripes| {
-            stripes[0].data_bytes -= 1;
-        }),
+        (
+            "an extent that ends beyond its stripe's data",
+            |_, stripes| {
+                stripes[0].data_bytes -= 1;
+            },
+        ),
         ("an empty list of parts", |manifest, _| {
             manifest.body = Body::Parts {
                 upload: UploadId(id(1, 1)),
@@ -272,8 +282,8 @@ fn inconsistent_commands_are_rejected() {
         }),
     ];
     let mut replica = Replica::new();
-    for (sequence, (description, mutate)) in mutations.into_iter().enumerate() {
-        let command_id = id(1, sequence as u64 + 1);
+    for (case_index, (description, mutate)) in mutations.into_iter().enumerate() {
+        let command_id = id(1, case_index as u64 + 1);
         let mut command = put_command(command_id, "k", 5, etag(1), Precondition::None);
         if let IndexCommand::PutObject {
             manifest, stripes, ..
@@ -318,7 +328,7 @@ fn objects_can_share_a_stripe() {
             manifest,
             stripes,
         };
-        assert_eq!(replica.run(command_id, put), Ok(IndexDone::Done));
+        assert_eq!(replica.run(command_id, put), Ok(IndexSuccess::Done));
     }
     assert_eq!(replica.live_bytes(), [(stripe_row.id, 30)]);
     for (position, (name, expected_live_bytes)) in [
@@ -338,7 +348,7 @@ fn objects_can_share_a_stripe() {
 }
 
 #[test]
-fn shard_placed_by_old_map_gets_override_if_slot_moved() {
+fn commit_from_old_map_records_actual_disk_of_shards_whose_slot_moved() {
     let mut replica = Replica::new();
     let shard = |index| ShardIndex::new(index).unwrap();
     let slot_move = |placement_group, index, old_disk, new_disk| SlotMove {
@@ -373,28 +383,29 @@ fn shard_placed_by_old_map_gets_override_if_slot_moved() {
         6,
         vec![slot_move(0, 4, 41, 40), slot_move(2, 1, 1, 2)],
     );
-    let mut commit_and_get_overrides = |sequence, epoch, command_overrides: Vec<Override>| {
-        let command_id = id(1, sequence);
-        let mut command = put_command(command_id, "k", 5, etag(1), Precondition::None);
-        if let IndexCommand::PutObject { stripes, .. } = &mut command {
-            (stripes[0].epoch, stripes[0].overrides) = (Epoch(epoch), command_overrides);
-        }
-        replica.run(command_id, command).unwrap();
-        let stripe_id = StripeId {
-            meta_group: GROUP,
-            lease: LeaseId(1),
-            counter: sequence * 1000,
+    let mut commit_and_get_overrides =
+        |sequence, stripe_epoch, command_overrides: Vec<Override>| {
+            let command_id = id(1, sequence);
+            let mut command = put_command(command_id, "k", 5, etag(1), Precondition::None);
+            if let IndexCommand::PutObject { stripes, .. } = &mut command {
+                (stripes[0].epoch, stripes[0].overrides) = (Epoch(stripe_epoch), command_overrides);
+            }
+            replica.run(command_id, command).unwrap();
+            let stripe_id = StripeId {
+                meta_group: GROUP,
+                lease: LeaseId(1),
+                counter: sequence * 1000,
+            };
+            let stripe_row: StripeRow =
+                crate::state::rows::get(&replica.table, Space::Stripes, &stripe_id.to_bytes())
+                    .unwrap()
+                    .unwrap();
+            stripe_row
+                .overrides
+                .iter()
+                .map(|entry| (entry.index.get(), entry.disk.0))
+                .collect::<Vec<_>>()
         };
-        let stripe_row: StripeRow =
-            crate::state::rows::get(&replica.table, Space::Stripes, &stripe_id.to_bytes())
-                .unwrap()
-                .unwrap();
-        stripe_row
-            .overrides
-            .iter()
-            .map(|entry| (entry.index.get(), entry.disk.0))
-            .collect::<Vec<_>>()
-    };
     assert_eq!(
         commit_and_get_overrides(1, 1, Vec::new()),
         [(3, 30), (9, 90)],
@@ -444,14 +455,14 @@ fn shard_placed_by_old_map_gets_override_if_slot_moved() {
 }
 
 #[test]
-fn fences_are_idempotent_and_gaps_are_rejected() {
+fn duplicate_fence_is_ignored_and_skipped_fence_number_is_rejected() {
     let mut replica = Replica::new();
     let table_before = replica.table.clone();
     let fence = |number, fence| IndexCommand::Fence { number, fence };
     let duplicate_fence_reply = replica.run(id(0, 0), fence(1, Fence::BucketRemoved(BUCKET)));
     assert_eq!(
         (duplicate_fence_reply, &replica.table),
-        (Ok(IndexDone::Done), &table_before)
+        (Ok(IndexSuccess::Done), &table_before)
     );
     let gap_reply = replica.run(id(0, 0), fence(4, Fence::BucketRemoved(BUCKET)));
     assert!(matches!(gap_reply, Err(IndexRejection::Malformed(_))));
@@ -484,16 +495,16 @@ fn shared_stripe_lives_until_last_object_is_deleted() {
         )
     };
     let first_put = put(1, "a", 0, 10, Precondition::None);
-    assert_eq!(replica.apply(&first_put), Ok(IndexDone::Done));
+    assert_eq!(replica.apply(&first_put), Ok(IndexSuccess::Done));
     let rejected_put = put(2, "b", 3904, 20, Precondition::Present);
     assert_eq!(replica.apply(&rejected_put), Err(IndexRejection::NoSuchKey));
     assert_eq!(
         replica.apply(&put(3, "c", 7808, 30, Precondition::None)),
-        Ok(IndexDone::Done)
+        Ok(IndexSuccess::Done)
     );
     assert_eq!(
         replica.apply(&first_put),
-        Ok(IndexDone::Done),
+        Ok(IndexSuccess::Done),
         "a duplicate should get the original reply"
     );
     assert_eq!(replica.live_bytes(), [(stripe_row.id, 40)]);
@@ -506,7 +517,7 @@ fn shared_stripe_lives_until_last_object_is_deleted() {
     // deleted and their data freed.
     assert_eq!(
         replica.apply(&put(6, "d", 11_712, 50, Precondition::None)),
-        Ok(IndexDone::Done)
+        Ok(IndexSuccess::Done)
     );
     assert_eq!(replica.live_bytes(), [(stripe_row.id, 50)]);
     assert_eq!(replica.object("d"), Some((id(1, 6), 50)));

@@ -24,17 +24,17 @@ fn user(name: &str) -> User {
 
 pub(super) struct GroupZero {
     pub(super) table: MemoryTable,
-    sequence: u64,
+    last_sequence: u64,
 }
 
 impl GroupZero {
     pub(super) fn new() -> Self {
-        Self::at_level(Level::NEWEST)
+        Self::at_feature_level(Level::NEWEST)
     }
-    pub(super) fn at_level(level: Level) -> Self {
+    pub(super) fn at_feature_level(level: Level) -> Self {
         let mut group_0 = Self {
             table: MemoryTable::default(),
-            sequence: 0,
+            last_sequence: 0,
         };
         let cluster = ClusterId([1; 16]);
         group_0.run(ClusterCommand::RaiseLevel { level }).unwrap();
@@ -48,8 +48,8 @@ impl GroupZero {
         group_0
     }
     pub(super) fn run(&mut self, command: ClusterCommand) -> ClusterReply {
-        self.sequence += 1;
-        self.run_with_sequence(self.sequence, &command)
+        self.last_sequence += 1;
+        self.run_with_sequence(self.last_sequence, &command)
     }
     fn run_with_sequence(&mut self, sequence: u64, command: &ClusterCommand) -> ClusterReply {
         apply_cluster(&mut self.table, Some(id(1 << 40, sequence)), command)
@@ -76,10 +76,10 @@ impl GroupZero {
     }
     /// Applies the fences that are pending for `group` to `replica`, and acknowledges them in group
     /// 0.
-    pub(super) fn apply_fences(&mut self, group: MetaGroupId, replica: &mut Replica) {
+    pub(super) fn deliver_pending_fences(&mut self, group: MetaGroupId, replica: &mut Replica) {
         loop {
             let fence_batch = pending_fences(&self.table, group, 3).unwrap();
-            let Some(&(last_number, _)) = fence_batch.last() else {
+            let Some(&(last_number_in_batch, _)) = fence_batch.last() else {
                 break;
             };
             for (number, fence) in fence_batch {
@@ -89,7 +89,7 @@ impl GroupZero {
             }
             self.run(ClusterCommand::FenceDone {
                 group,
-                number: last_number,
+                number: last_number_in_batch,
             })
             .unwrap();
         }
@@ -98,11 +98,11 @@ impl GroupZero {
 
 pub(super) fn empty_replica(group: MetaGroupId) -> Replica {
     let mut table = MemoryTable::default();
-    init_index(&mut table, group).unwrap();
+    init_object_group_tables(&mut table, group).unwrap();
     Replica {
         table,
         applied_index: 0,
-        changes: Vec::new(),
+        changes_per_command: Vec::new(),
         last_fence_number: 0,
     }
 }
@@ -128,7 +128,10 @@ fn cluster_is_bootstrapped_once() {
         Err(ClusterRejection::WrongBootstrapState)
     );
     let config = cluster_config(&group_0.table).unwrap();
-    assert_eq!((config.slots.len(), config.users.len()), (1024, 1));
+    assert_eq!(
+        (config.key_slot_owners.len(), config.users.len()),
+        (1024, 1)
+    );
 }
 
 #[test]
@@ -152,7 +155,7 @@ fn bucket_names_are_unique_and_ids_are_not_reused() {
         group_0.create_bucket("photos", "eve"),
         Err(ClusterRejection::BucketExists)
     );
-    let version = cluster_config(&group_0.table).unwrap().version;
+    let version_before_close = cluster_config(&group_0.table).unwrap().version;
 
     let close_command = ClusterCommand::CloseBucket { bucket: bucket.id };
     let Ok(ClusterSuccess::Closing { round }) = group_0.run(close_command.clone()) else {
@@ -165,7 +168,7 @@ fn bucket_names_are_unique_and_ids_are_not_reused() {
     );
     let config = cluster_config(&group_0.table).unwrap();
     assert_eq!(config.buckets[&bucket.name].state, BucketState::Closing);
-    assert!(config.version > version);
+    assert!(config.version > version_before_close);
     let finish_command = |round, is_empty| ClusterCommand::FinishCloseBucket {
         bucket: bucket.id,
         round,
@@ -177,7 +180,7 @@ fn bucket_names_are_unique_and_ids_are_not_reused() {
     );
     assert_eq!(
         group_0.run(finish_command(round, true)),
-        Err(ClusterRejection::NotClosing),
+        Err(ClusterRejection::DeletionAttemptSuperseded),
         "the bucket should have been reopened"
     );
     let Ok(ClusterSuccess::Closing {
@@ -188,7 +191,7 @@ fn bucket_names_are_unique_and_ids_are_not_reused() {
     };
     assert_eq!(
         group_0.run(finish_command(round, true)),
-        Err(ClusterRejection::NotClosing),
+        Err(ClusterRejection::DeletionAttemptSuperseded),
         "the result of an earlier deletion attempt should be rejected"
     );
     assert_eq!(
@@ -218,7 +221,7 @@ fn access_key_length_is_limited() {
         put_user(&mut group_0, ACCESS_KEY_BYTES_MAX),
         Ok(ClusterSuccess::Done)
     );
-    let version = cluster_config(&group_0.table).unwrap().version;
+    let version_before_rejections = cluster_config(&group_0.table).unwrap().version;
     for key_length in [0, ACCESS_KEY_BYTES_MAX + 1, 5000] {
         assert_eq!(
             put_user(&mut group_0, key_length),
@@ -229,7 +232,7 @@ fn access_key_length_is_limited() {
     let config = cluster_config(&group_0.table).unwrap();
     assert_eq!(
         (config.version, config.users.len()),
-        (version, 2),
+        (version_before_rejections, 2),
         "rejected commands should change nothing"
     );
     assert!(
@@ -350,7 +353,7 @@ fn scrub_requests_are_numbered_and_deduplicated() {
         group_0.run(ClusterCommand::Scrub),
         Ok(ClusterSuccess::Scrub(1))
     );
-    let first_scrub_sequence = group_0.sequence;
+    let first_scrub_sequence = group_0.last_sequence;
     assert_eq!(
         group_0.run(ClusterCommand::Scrub),
         Ok(ClusterSuccess::Scrub(2))
@@ -389,11 +392,11 @@ fn new_lease_ends_only_leases_of_the_same_holder() {
         live_leases
     );
     // The other metadata groups reject commands under the ended leases.
-    group_0.apply_fences(GROUP, &mut replica);
-    let version = cluster_config(&group_0.table).unwrap().version;
+    group_0.deliver_pending_fences(GROUP, &mut replica);
+    let config_version = cluster_config(&group_0.table).unwrap().version;
     for (lease_index, lease) in leases.into_iter().enumerate() {
         let mut put = put_envelope(CommandId { lease, sequence: 1 }, "k", 0, etag(1));
-        put.config = version;
+        put.config = config_version;
         let is_ended =
             replica.apply(&put) == Err(tenfour_metadata_client::api::IndexRejection::LeaseEnded);
         assert_eq!(
@@ -423,7 +426,7 @@ fn fences_reach_all_groups_in_order_and_are_pruned() {
             .groups_with_pending_fences,
         [MetaGroupId(1), MetaGroupId(2)]
     );
-    group_0.apply_fences(MetaGroupId(1), &mut replica_1);
+    group_0.deliver_pending_fences(MetaGroupId(1), &mut replica_1);
     assert_eq!(
         cluster_overview(&group_0.table)
             .unwrap()
@@ -435,7 +438,7 @@ fn fences_reach_all_groups_in_order_and_are_pruned() {
             .unwrap()
             .is_empty()
     );
-    group_0.apply_fences(MetaGroupId(2), &mut replica_2);
+    group_0.deliver_pending_fences(MetaGroupId(2), &mut replica_2);
     let overview = cluster_overview(&group_0.table).unwrap();
     assert_eq!(
         (overview.groups_with_pending_fences, overview.last_fence),
@@ -449,13 +452,19 @@ fn fences_reach_all_groups_in_order_and_are_pruned() {
         );
     }
     // The key slot assignment gives each key to exactly one group.
-    let name = (0..)
+    let key_in_group_1 = (0..)
         .map(|index| format!("k{index}"))
         .find(|name| {
-            config.slots[usize::from(tenfour_types::key_slot(bucket.id, name))] == MetaGroupId(1)
+            config.key_slot_owners[usize::from(tenfour_types::key_slot(bucket.id, name))]
+                == MetaGroupId(1)
         })
         .unwrap();
-    let mut put = put_envelope(CommandId { lease, sequence: 1 }, &name, 0, etag(1));
+    let mut put = put_envelope(
+        CommandId { lease, sequence: 1 },
+        &key_in_group_1,
+        0,
+        etag(1),
+    );
     put.config = config.version;
     assert_eq!(bucket.id, BUCKET);
     assert!(replica_1.apply(&put).is_ok());
@@ -465,7 +474,7 @@ fn fences_reach_all_groups_in_order_and_are_pruned() {
         group_0.run(ClusterCommand::EndLease { lease }),
         Err(ClusterRejection::NoSuchLease)
     );
-    group_0.apply_fences(MetaGroupId(1), &mut replica_1);
+    group_0.deliver_pending_fences(MetaGroupId(1), &mut replica_1);
     put.id.sequence = 2;
     assert_eq!(
         replica_1.apply(&put),
@@ -477,7 +486,7 @@ fn fences_reach_all_groups_in_order_and_are_pruned() {
 fn placement_group_count_is_limited_by_feature_level() {
     let mut group_0 = GroupZero {
         table: MemoryTable::default(),
-        sequence: 0,
+        last_sequence: 0,
     };
     let cluster = ClusterId([1; 16]);
     group_0
@@ -491,28 +500,28 @@ fn placement_group_count_is_limited_by_feature_level() {
         })
         .unwrap();
     group_0.register(1, &[1]).unwrap();
-    let build_command = |count| ClusterCommand::BuildGroups { count: Some(count) };
+    let build_placement_groups_command = |count| ClusterCommand::BuildGroups { count: Some(count) };
     assert_eq!(
-        group_0.run(build_command(16_385)),
+        group_0.run(build_placement_groups_command(16_385)),
         Err(ClusterRejection::InvalidGroupCount)
     );
     group_0
         .run(ClusterCommand::RaiseLevel { level: Level(3) })
         .unwrap();
     assert_eq!(
-        group_0.run(build_command(131_073)),
+        group_0.run(build_placement_groups_command(131_073)),
         Err(ClusterRejection::InvalidGroupCount)
     );
     assert_eq!(
-        group_0.run(build_command(0)),
+        group_0.run(build_placement_groups_command(0)),
         Err(ClusterRejection::InvalidGroupCount)
     );
-    group_0.run(build_command(16_385)).unwrap();
+    group_0.run(build_placement_groups_command(16_385)).unwrap();
     assert_eq!(cluster_map(&group_0.table).unwrap().groups.len(), 16_385);
 }
 
 #[test]
-fn each_node_change_creates_a_new_epoch_with_its_slot_moves() {
+fn node_and_disk_changes_create_map_epochs_and_fences_carry_slot_moves() {
     let mut group_0 = GroupZero::new();
     assert_eq!(
         group_0.run(ClusterCommand::BuildGroups { count: None }),
@@ -531,7 +540,7 @@ fn each_node_change_creates_a_new_epoch_with_its_slot_moves() {
     );
     assert_eq!(
         group_0.register(3, &[4]),
-        Err(ClusterRejection::DiskRejected(DiskId(4)))
+        Err(ClusterRejection::UnknownOrForeignDisk(DiskId(4)))
     );
     assert_eq!(
         group_0.run(ClusterCommand::BuildGroups { count: Some(64) }),
@@ -542,7 +551,7 @@ fn each_node_change_creates_a_new_epoch_with_its_slot_moves() {
         Err(ClusterRejection::PlacementGroupsExist)
     );
     let initial_map = cluster_map(&group_0.table).unwrap();
-    assert_eq!(initial_map.groups_at_full_width(), 64);
+    assert_eq!(initial_map.healthy_group_count(), 64);
 
     // Marking a node down, and bringing it back up by registering it again, moves no placement
     // group slots.
@@ -575,7 +584,7 @@ fn each_node_change_creates_a_new_epoch_with_its_slot_moves() {
     // disk loses all its placement group slots, and fences carry those slot moves to the other
     // metadata groups.
     let mut replica = empty_replica(GROUP);
-    group_0.apply_fences(GROUP, &mut replica);
+    group_0.deliver_pending_fences(GROUP, &mut replica);
     group_0.register(15, &[15]).unwrap();
     group_0
         .run(ClusterCommand::PoisonDisk { disk: DiskId(2) })
@@ -619,10 +628,10 @@ fn each_node_change_creates_a_new_epoch_with_its_slot_moves() {
     }));
     assert_eq!(
         group_0.register(3, &[2]),
-        Err(ClusterRejection::DiskRejected(DiskId(2))),
+        Err(ClusterRejection::UnknownOrForeignDisk(DiskId(2))),
         "registering another node's disk should be rejected"
     );
-    group_0.apply_fences(GROUP, &mut replica);
+    group_0.deliver_pending_fences(GROUP, &mut replica);
 
     // A node that was marked out stays out when it registers again.
     group_0.run(set_state(7, NodeState::Out)).unwrap();

@@ -4,14 +4,14 @@
 use super::cluster::GroupZero;
 use super::*;
 use crate::state::keys::{self, tag};
-use crate::state::{cluster_config, config_page, config_updates, rows, update_cluster_config};
+use crate::state::{cluster_config, cluster_config_from_base, config_page, config_updates, rows};
 use tenfour_metadata_client::api::cluster::{
     BucketChange, ClusterCommand, ClusterRejection, ClusterReply, ClusterSuccess, Config,
     IdentityChange, Quota, User,
 };
 use tenfour_types::limits::{
-    BUCKET_ALLOWANCE_BYTES, BUCKET_SETTINGS_BYTES_MAX, CONFIG_ENTRIES_MAX, CONFIG_LOG_VERSIONS,
-    OWNER_SETTINGS_BYTES_MAX,
+    BUCKET_SETTINGS_BYTES_MAX, BUCKET_SETTINGS_EXEMPT_BYTES, CONFIG_ENTRIES_MAX,
+    CONFIG_LOG_VERSIONS, OWNER_SETTINGS_BYTES_MAX,
 };
 use tenfour_types::{BucketName, ConfigVersion, Level};
 
@@ -69,7 +69,7 @@ fn remove_bucket(group_0: &mut GroupZero, bucket: BucketId) {
 }
 
 /// Sets a bucket configuration document whose name and text together take `total_bytes` bytes.
-fn set_document(
+fn set_bucket_document(
     group_0: &mut GroupZero,
     bucket: BucketId,
     name: &str,
@@ -89,7 +89,7 @@ fn set_identity_document(group_0: &mut GroupZero, name: &str, text: Option<&str>
     let documents = vec![(name.to_owned(), text.map(str::to_owned))];
     group_0.run(ClusterCommand::ChangeIdentities {
         change: IdentityChange {
-            revision,
+            expected_revision: revision,
             documents,
             ..Default::default()
         },
@@ -102,37 +102,38 @@ fn owner_at_settings_limit_can_change_access_control_and_does_not_block_other_ow
     for name in ["team", "admin"] {
         put_user(&mut group_0, name).unwrap();
     }
-    let (buckets, other_bucket) = (
+    let (team_buckets, root_bucket) = (
         create_buckets(&mut group_0, 66, "team"),
         create_buckets(&mut group_0, 1, "root")[0],
     );
-    let large_document_bytes = BUCKET_ALLOWANCE_BYTES + OWNER_SETTINGS_BYTES_MAX as usize / 64;
-    for bucket in &buckets[..64] {
+    let large_document_bytes =
+        BUCKET_SETTINGS_EXEMPT_BYTES + OWNER_SETTINGS_BYTES_MAX as usize / 64;
+    for bucket in &team_buckets[..64] {
         assert_eq!(
-            set_document(&mut group_0, *bucket, "lifecycle", large_document_bytes),
+            set_bucket_document(&mut group_0, *bucket, "lifecycle", large_document_bytes),
             DONE
         );
     }
     assert_eq!(
-        set_document(
+        set_bucket_document(
             &mut group_0,
-            buckets[64],
+            team_buckets[64],
             "lifecycle",
-            BUCKET_ALLOWANCE_BYTES
+            BUCKET_SETTINGS_EXEMPT_BYTES
         ),
         DONE
     );
     assert_eq!(
-        set_document(&mut group_0, buckets[64], "cors", 10),
+        set_bucket_document(&mut group_0, team_buckets[64], "cors", 10),
         OWNER_SETTINGS_FULL
     );
 
     assert_eq!(
-        set_document(&mut group_0, buckets[0], "policy", 20 << 10),
+        set_bucket_document(&mut group_0, team_buckets[0], "policy", 20 << 10),
         DONE
     );
     assert_eq!(
-        set_document(&mut group_0, buckets[0], "publicAccessBlock", 300),
+        set_bucket_document(&mut group_0, team_buckets[0], "publicAccessBlock", 300),
         DONE
     );
     assert_eq!(
@@ -141,53 +142,61 @@ fn owner_at_settings_limit_can_change_access_control_and_does_not_block_other_ow
     );
     assert_eq!(put_user(&mut group_0, "new"), DONE);
     assert_eq!(
-        set_document(
+        set_bucket_document(
             &mut group_0,
-            other_bucket,
+            root_bucket,
             "lifecycle",
             BUCKET_SETTINGS_BYTES_MAX
         ),
         DONE
     );
     assert_eq!(
-        set_document(&mut group_0, other_bucket, "cors", 10),
+        set_bucket_document(&mut group_0, root_bucket, "cors", 10),
         Err(ClusterRejection::BucketSettingsTooLarge)
     );
     assert_eq!(
-        set_document(&mut group_0, other_bucket, "policy", 20 << 10),
+        set_bucket_document(&mut group_0, root_bucket, "policy", 20 << 10),
         DONE
     );
 
     // Removing a bucket or shrinking its lifecycle rules frees exactly the bytes that they counted
     // against the owner's settings limit.
-    remove_bucket(&mut group_0, buckets[0]);
+    remove_bucket(&mut group_0, team_buckets[0]);
     assert_eq!(
-        set_document(
+        set_bucket_document(
             &mut group_0,
-            buckets[64],
+            team_buckets[64],
             "lifecycle",
             large_document_bytes + 1
         ),
         OWNER_SETTINGS_FULL
     );
     assert_eq!(
-        set_document(&mut group_0, buckets[64], "lifecycle", large_document_bytes),
+        set_bucket_document(
+            &mut group_0,
+            team_buckets[64],
+            "lifecycle",
+            large_document_bytes
+        ),
         DONE
     );
     assert_eq!(
-        set_document(
+        set_bucket_document(
             &mut group_0,
-            buckets[1],
+            team_buckets[1],
             "lifecycle",
             large_document_bytes - 10
         ),
         DONE
     );
     assert_eq!(
-        set_document(&mut group_0, buckets[2], "cors", 11),
+        set_bucket_document(&mut group_0, team_buckets[2], "cors", 11),
         OWNER_SETTINGS_FULL
     );
-    assert_eq!(set_document(&mut group_0, buckets[2], "cors", 10), DONE);
+    assert_eq!(
+        set_bucket_document(&mut group_0, team_buckets[2], "cors", 10),
+        DONE
+    );
 
     // A root user, who has a higher settings limit, inherits the removed user's buckets. A new user
     // with the same access key starts with nothing counted against the limit.
@@ -197,50 +206,55 @@ fn owner_at_settings_limit_can_change_access_control_and_does_not_block_other_ow
         })
         .unwrap();
     assert_eq!(
-        set_document(&mut group_0, buckets[65], "lifecycle", large_document_bytes),
+        set_bucket_document(
+            &mut group_0,
+            team_buckets[65],
+            "lifecycle",
+            large_document_bytes
+        ),
         DONE
     );
     put_user(&mut group_0, "team").unwrap();
     let new_bucket = try_create_bucket(&mut group_0, "fresh", "team").unwrap();
     assert_eq!(
-        set_document(&mut group_0, new_bucket, "lifecycle", large_document_bytes),
+        set_bucket_document(&mut group_0, new_bucket, "lifecycle", large_document_bytes),
         DONE
     );
 }
 
 #[test]
 fn old_limits_and_row_format_apply_until_feature_level_4() {
-    let mut group_0 = GroupZero::at_level(Level(3));
+    let mut group_0 = GroupZero::at_feature_level(Level(3));
     set_identity_document(
         &mut group_0,
-        &Quota::user_document("root"),
+        &Quota::user_document_name("root"),
         Some("buckets=20"),
     )
     .unwrap();
     let buckets = create_buckets(&mut group_0, 20, "root");
     assert_eq!(
-        set_document(&mut group_0, buckets[0], "lifecycle", 300 << 10),
+        set_bucket_document(&mut group_0, buckets[0], "lifecycle", 300 << 10),
         Err(ClusterRejection::SettingTooLong)
     );
     let replies: Vec<_> = buckets
         .iter()
-        .map(|bucket| set_document(&mut group_0, *bucket, "lifecycle", 200 << 10))
+        .map(|bucket| set_bucket_document(&mut group_0, *bucket, "lifecycle", 200 << 10))
         .collect();
     assert_eq!(
         replies[16..18],
         [DONE, Err(ClusterRejection::SettingTooLong)]
     );
-    for tag in [
+    for row_tag in [
         tag::CONFIG_LOG,
-        tag::ENTRY_COUNT,
+        tag::CONFIG_ENTRY_COUNT,
         tag::BUCKET_ID,
         tag::OWNER_USAGE,
     ] {
         rows::scan_prefix(
             &group_0.table,
             Space::State,
-            &[tag],
-            &[tag],
+            &[row_tag],
+            &[row_tag],
             &mut |key, _| panic!("row {key:?} should not exist below feature level 4"),
         )
         .unwrap();
@@ -250,7 +264,7 @@ fn old_limits_and_row_format_apply_until_feature_level_4() {
         .run(ClusterCommand::RaiseLevel { level: Level(4) })
         .unwrap();
     assert_eq!(
-        set_document(&mut group_0, buckets[19], "lifecycle", 300 << 10),
+        set_bucket_document(&mut group_0, buckets[19], "lifecycle", 300 << 10),
         DONE
     );
     assert_eq!(
@@ -259,8 +273,12 @@ fn old_limits_and_row_format_apply_until_feature_level_4() {
     );
     remove_bucket(&mut group_0, buckets[0]);
     assert!(try_create_bucket(&mut group_0, "more", "root").is_ok());
-    let entry_count =
-        rows::get::<u64>(&group_0.table, Space::State, &keys::state(tag::ENTRY_COUNT)).unwrap();
+    let entry_count = rows::get::<u64>(
+        &group_0.table,
+        Space::State,
+        &keys::state(tag::CONFIG_ENTRY_COUNT),
+    )
+    .unwrap();
     assert_eq!(
         entry_count,
         Some(20 + 17 + 2),
@@ -273,7 +291,7 @@ fn quota_can_raise_bucket_limit() {
     let mut group_0 = GroupZero::new();
     set_identity_document(
         &mut group_0,
-        &Quota::user_document("root"),
+        &Quota::user_document_name("root"),
         Some("buckets=1001"),
     )
     .unwrap();
@@ -285,14 +303,14 @@ fn quota_can_raise_bucket_limit() {
 }
 
 #[test]
-fn existing_entries_can_change_at_entry_limit() {
+fn full_config_rejects_new_entries_but_allows_changing_existing_ones() {
     let mut group_0 = GroupZero::new();
     let bucket = create_buckets(&mut group_0, 1, "root")[0];
     set_identity_document(&mut group_0, "user/a", Some("old")).unwrap();
     rows::put(
         &mut group_0.table,
         Space::State,
-        keys::state(tag::ENTRY_COUNT),
+        keys::state(tag::CONFIG_ENTRY_COUNT),
         &CONFIG_ENTRIES_MAX,
     )
     .unwrap();
@@ -315,7 +333,10 @@ fn existing_entries_can_change_at_entry_limit() {
     );
     assert_eq!(set_identity_document(&mut group_0, "user/a", None), DONE);
     assert_eq!(put_user(&mut group_0, "new"), DONE);
-    assert_eq!(set_document(&mut group_0, bucket, "policy", 100), DONE);
+    assert_eq!(
+        set_bucket_document(&mut group_0, bucket, "policy", 100),
+        DONE
+    );
 }
 
 #[test]
@@ -325,17 +346,17 @@ fn incremental_updates_reproduce_current_config() {
         put_user(&mut group_0, name).unwrap();
     }
     let buckets = create_buckets(&mut group_0, 3, "team");
-    type Step<'a> = (&'a dyn Fn(&mut GroupZero), usize);
-    let steps: [Step<'_>; 7] = [
+    type ChangeAndExpectedEntryCount<'a> = (&'a dyn Fn(&mut GroupZero), usize);
+    let steps: [ChangeAndExpectedEntryCount<'_>; 7] = [
         (
-            &|group_0| drop(set_document(group_0, buckets[0], "policy", 100)),
+            &|group_0| drop(set_bucket_document(group_0, buckets[0], "policy", 100)),
             1,
         ),
         (
             &|group_0| {
                 drop(set_identity_document(
                     group_0,
-                    &Quota::user_document("team"),
+                    &Quota::user_document_name("team"),
                     Some("bytes=1"),
                 ));
             },
@@ -364,7 +385,7 @@ fn incremental_updates_reproduce_current_config() {
                     })
                     .unwrap();
                 group_0
-                    .run(ClusterCommand::GroupCopied {
+                    .run(ClusterCommand::ReportSplitCopy {
                         group,
                         replica: 1,
                         has_copy: true,
@@ -379,8 +400,8 @@ fn incremental_updates_reproduce_current_config() {
     ];
     let initial_config = cluster_config(&group_0.table).unwrap();
     let mut updated_config = initial_config.clone();
-    for (step, expected_entry_count) in steps {
-        step(&mut group_0);
+    for (apply_change, expected_entry_count) in steps {
+        apply_change(&mut group_0);
         assert_eq!(
             config_updates(&group_0.table, updated_config.version)
                 .unwrap()
@@ -389,11 +410,11 @@ fn incremental_updates_reproduce_current_config() {
                 .len(),
             expected_entry_count
         );
-        updated_config = update_cluster_config(&group_0.table, &updated_config).unwrap();
+        updated_config = cluster_config_from_base(&group_0.table, &updated_config).unwrap();
         assert_eq!(updated_config, cluster_config(&group_0.table).unwrap());
         assert_eq!(
             updated_config,
-            update_cluster_config(&group_0.table, &initial_config).unwrap()
+            cluster_config_from_base(&group_0.table, &initial_config).unwrap()
         );
         // The updated and the initial configuration share their in-memory bucket lookup indexes.
         // Querying them alternately forces the indexes to switch between the two versions, in both
@@ -433,7 +454,7 @@ fn config_pages_and_updates_are_limited_in_size() {
     let mut group_0 = GroupZero::new();
     let initial_config = cluster_config(&group_0.table).unwrap();
     for bucket in create_buckets(&mut group_0, 6, "root") {
-        set_document(&mut group_0, bucket, "lifecycle", 600 << 10).unwrap();
+        set_bucket_document(&mut group_0, bucket, "lifecycle", 600 << 10).unwrap();
     }
     set_identity_document(&mut group_0, "user/a", Some("text")).unwrap();
     let current_config = cluster_config(&group_0.table).unwrap();
@@ -474,16 +495,19 @@ fn config_change_log_is_trimmed_and_reports_gaps() {
         put_user(&mut group_0, "team").unwrap();
     }
     let version = cluster_config(&group_0.table).unwrap().version.0;
-    let has_updates_since = |group_0: &GroupZero, known_version| {
+    let can_update_incrementally_from = |group_0: &GroupZero, known_version| {
         config_updates(&group_0.table, ConfigVersion(known_version))
             .unwrap()
             .is_some()
     };
     assert!(
-        has_updates_since(&group_0, version - CONFIG_LOG_VERSIONS)
-            && !has_updates_since(&group_0, version - CONFIG_LOG_VERSIONS - 1)
+        can_update_incrementally_from(&group_0, version - CONFIG_LOG_VERSIONS)
+            && !can_update_incrementally_from(&group_0, version - CONFIG_LOG_VERSIONS - 1)
     );
-    assert!(has_updates_since(&group_0, version) && !has_updates_since(&group_0, version + 1));
+    assert!(
+        can_update_incrementally_from(&group_0, version)
+            && !can_update_incrementally_from(&group_0, version + 1)
+    );
     crate::state::prepare_restored_state(
         &mut group_0.table,
         &tenfour_metadata_client::backup::UsedIds::default(),
@@ -492,7 +516,8 @@ fn config_change_log_is_trimmed_and_reports_gaps() {
     )
     .unwrap();
     assert!(
-        !has_updates_since(&group_0, version) && !has_updates_since(&group_0, version + 1),
+        !can_update_incrementally_from(&group_0, version)
+            && !can_update_incrementally_from(&group_0, version + 1),
         "a restore should force a full reload"
     );
 }

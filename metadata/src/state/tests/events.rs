@@ -2,12 +2,12 @@
 
 use super::{BUCKET, Replica, id, key, manifest, stripes};
 use tenfour_metadata_client::api::index::{
-    Backlog, DeleteConditions, EventKind, EventNotification, EventPage, IndexCommand, IndexQuery,
-    IndexResponse, NewVersion, Precondition,
+    DeleteConditions, EventBacklog, EventKind, EventNotification, EventPage, IndexCommand,
+    IndexQuery, IndexResponse, NewVersion, Precondition,
 };
 use tenfour_types::{Body, Versioning};
 
-fn new_version(target: &str, kind: EventKind) -> NewVersion {
+fn new_version_with_notification(target: &str, kind: EventKind) -> NewVersion {
     let notification = EventNotification {
         kind,
         user: "alice".into(),
@@ -27,12 +27,14 @@ fn new_version(target: &str, kind: EventKind) -> NewVersion {
     }
 }
 
-fn put(replica: &mut Replica, sequence: u64, name: &str, target: &str) {
+fn put_with_notification(replica: &mut Replica, sequence: u64, name: &str, target: &str) {
     let id = id(1, sequence);
     let (stripes, extents) = stripes(id, 10);
     let manifest = manifest(id, 10, super::etag(1), Body::Extents(extents));
-    let (precondition, new_version_options) =
-        (Precondition::None, new_version(target, EventKind::Put));
+    let (precondition, new_version_options) = (
+        Precondition::None,
+        new_version_with_notification(target, EventKind::Put),
+    );
     let command = IndexCommand::PutVersion {
         bucket: BUCKET,
         key: key(name),
@@ -63,7 +65,7 @@ fn remove_events(
 ) {
     let (target, error, dropped_numbers) = (target.into(), error.into(), dropped_numbers.to_vec());
     let command = IndexCommand::RemoveEvents {
-        target,
+        notification_target: target,
         below: delivered_below,
         error,
         dropped: dropped_numbers,
@@ -81,7 +83,7 @@ fn events_are_queued_per_target_in_commit_order() {
         ("c", "on"),
         ("a", "one"),
     ]) {
-        put(&mut replica, sequence, name, target);
+        put_with_notification(&mut replica, sequence, name, target);
     }
     let event_numbers = |page: EventPage| {
         page.events
@@ -100,7 +102,7 @@ fn events_are_queued_per_target_in_commit_order() {
     remove_events(&mut replica, "nobody", 9, "target unreachable", &[]);
     assert_eq!(event_numbers(query_events(&replica, "one", 9)), [4]);
     let backlogs = query_events(&replica, "", 0).backlogs;
-    let backlog = |dropped_count, delivered_below, error: &str| Backlog {
+    let backlog = |dropped_count, delivered_below, error: &str| EventBacklog {
         pending: 1,
         dropped: dropped_count,
         delivered_below,
@@ -120,15 +122,15 @@ fn events_are_queued_per_target_in_commit_order() {
 }
 
 #[test]
-fn delete_emits_event_unless_object_is_missing() {
+fn delete_emits_event_unless_version_is_missing() {
     let mut replica = Replica::new();
-    put(&mut replica, 1, "a", "one");
+    put_with_notification(&mut replica, 1, "a", "one");
     let delete = |version| IndexCommand::DeleteVersion {
         bucket: BUCKET,
         key: key("a"),
         version,
         conditions: DeleteConditions::default(),
-        marker: new_version("one", EventKind::Deleted),
+        marker_params: new_version_with_notification("one", EventKind::Deleted),
         deleted_ms: 6,
         bypass_governance: false,
     };
@@ -139,12 +141,12 @@ fn delete_emits_event_unless_object_is_missing() {
     // A duplicate command emits no second event.
     replica.run(id(1, 2), delete(None)).unwrap();
     let events = query_events(&replica, "one", 9).events;
-    let kinds_and_etag_flags: Vec<_> = events
+    let kind_and_has_etag_per_event: Vec<_> = events
         .iter()
         .map(|event| (event.notification.kind, event.etag.is_some()))
         .collect();
     assert_eq!(
-        kinds_and_etag_flags,
+        kind_and_has_etag_per_event,
         [(EventKind::Put, true), (EventKind::MarkerCreated, false)]
     );
 }

@@ -180,7 +180,7 @@ fn state_mark_is_replaced_only_by_compare_and_swap() {
     let load_state_mark =
         |group_0: &GroupZero| cluster_overview(&group_0.table).unwrap().state_mark;
     assert_eq!(load_state_mark(&group_0), None);
-    let [first_mark, second_mark, adopting_mark] = [(1, false), (2, false), (1, true)]
+    let [first_mark, second_mark, first_mark_with_adopts_all] = [(1, false), (2, false), (1, true)]
         .map(|(mark, adopts_all)| StateMark { mark, adopts_all });
     let mut set_mark = |expected_mark, state_mark| {
         group_0.run(ClusterCommand::SetStateMark {
@@ -202,8 +202,8 @@ fn state_mark_is_replaced_only_by_compare_and_swap() {
         Ok(ClusterSuccess::StateMark(first_mark))
     );
     assert_eq!(
-        set_mark(Some(1), adopting_mark),
-        Ok(ClusterSuccess::StateMark(adopting_mark))
+        set_mark(Some(1), first_mark_with_adopts_all),
+        Ok(ClusterSuccess::StateMark(first_mark_with_adopts_all))
     );
     assert_eq!(
         set_mark(Some(1), second_mark),
@@ -213,7 +213,7 @@ fn state_mark_is_replaced_only_by_compare_and_swap() {
 }
 
 #[test]
-fn pending_release_becomes_releasable_once_all_watermarks_pass_it() {
+fn deleted_data_is_freed_only_after_all_read_watermarks_pass_the_delete() {
     let mut replica = Replica::new();
     let pending_release = |replica: &Replica| match replica.query(&IndexQuery::PendingRelease) {
         IndexResponse::PendingRelease(pending_release) => pending_release,
@@ -227,29 +227,29 @@ fn pending_release_becomes_releasable_once_all_watermarks_pass_it() {
         .unwrap();
     assert_eq!(pending_release(&replica), None);
     replica.run(id(1, 2), delete_command("k")).unwrap();
-    let delete_index = replica.applied_index;
+    let delete_log_index = replica.applied_index;
     let blocked_release = Some(PendingRelease {
-        replaced_at_index: delete_index,
+        replaced_at_index: delete_log_index,
         is_releasable: false,
     });
     assert_eq!(pending_release(&replica), blocked_release);
-    replica.publish_watermark(1, 0, delete_index).unwrap();
+    replica.publish_watermark(1, 0, delete_log_index).unwrap();
     assert_eq!(
         pending_release(&replica),
         blocked_release,
         "the data should not be freed yet, because the other lease's gateway may still be reading the object"
     );
-    replica.publish_watermark(2, 0, delete_index).unwrap();
+    replica.publish_watermark(2, 0, delete_log_index).unwrap();
     let mut batch_count = 0;
     while let Some(release) = pending_release(&replica) {
         assert_eq!(
             release,
             PendingRelease {
-                replaced_at_index: delete_index,
+                replaced_at_index: delete_log_index,
                 is_releasable: true
             }
         );
-        replica.publish_watermark(2, 0, delete_index).unwrap();
+        replica.publish_watermark(2, 0, delete_log_index).unwrap();
         batch_count += 1;
     }
     assert!(

@@ -35,7 +35,7 @@ fn count_slots_on_disk(map: &ClusterMap, disk_id: u32) -> usize {
 }
 
 /// Completes every slot move in progress, by reporting the slot as repaired on its new disk.
-fn repair_all(group_0: &mut GroupZero) {
+fn complete_all_slot_moves(group_0: &mut GroupZero) {
     let current_map = load_map(group_0);
     for &disk in current_map.disks.keys() {
         let slots = (0..)
@@ -59,7 +59,7 @@ fn repair_all(group_0: &mut GroupZero) {
             })
             .unwrap();
     }
-    assert_eq!(load_map(group_0).slots_moving(), 0);
+    assert_eq!(load_map(group_0).moving_slot_count(), 0);
 }
 
 /// Runs balancer steps until no moves remain, and completes each step's moves before the next.
@@ -88,7 +88,7 @@ fn rebalance(group_0: &mut GroupZero) -> usize {
                 moves,
             })
             .unwrap();
-        repair_all(group_0);
+        complete_all_slot_moves(group_0);
     }
 }
 
@@ -124,7 +124,7 @@ fn new_nodes_get_slots_only_after_admission() {
         (90..=130).contains(&new_node_slots) && moved_slots * 10 <= new_node_slots * 13,
         "{moved_slots} slots moved, and the new nodes got {new_node_slots}"
     );
-    assert_eq!(map_after.groups_at_full_width(), 64);
+    assert_eq!(map_after.healthy_group_count(), 64);
 }
 
 #[test]
@@ -207,7 +207,7 @@ fn draining_node_stays_usable_and_cannot_be_removed_until_empty() {
         load_map(&group_0).is_usable(DiskId(5)) && !load_map(&group_0).accepts_shards(DiskId(5))
     );
     assert_eq!(
-        load_map(&group_0).groups_at_full_width(),
+        load_map(&group_0).healthy_group_count(),
         64,
         "draining should not degrade any placement group"
     );
@@ -234,11 +234,11 @@ fn draining_node_stays_usable_and_cannot_be_removed_until_empty() {
     );
     assert_eq!(
         group_0.register(5, &[77]),
-        Err(ClusterRejection::WasRemoved)
+        Err(ClusterRejection::IdWasRemoved)
     );
     assert_eq!(
         group_0.register(77, &[5]),
-        Err(ClusterRejection::WasRemoved)
+        Err(ClusterRejection::IdWasRemoved)
     );
     assert!(group_0.register(77, &[77]).is_ok());
     assert_eq!(
@@ -273,7 +273,7 @@ fn drain_can_be_cancelled_and_last_node_cannot_drain() {
 }
 
 #[test]
-fn replacement_takes_only_the_replaced_nodes_slots() {
+fn replacement_node_takes_over_only_the_old_nodes_slots() {
     let mut group_0 = cluster_with_fourteen_nodes();
     group_0.register(15, &[15, 16]).unwrap();
     let replace_command = |old_node, new_node| ClusterCommand::ReplaceNode {
@@ -306,7 +306,7 @@ fn replacement_takes_only_the_replaced_nodes_slots() {
         ),
         "the node should still be needed as a repair source"
     );
-    repair_all(&mut group_0);
+    complete_all_slot_moves(&mut group_0);
     group_0.run(remove_command).unwrap();
 }
 
@@ -322,11 +322,11 @@ fn unrepaired_slots_return_to_readmitted_node() {
     assert_eq!(count_slots_on_disk(&load_map(&group_0), 5), 0);
     group_0.run(set_state(NodeState::Up)).unwrap();
     assert_eq!(diff(&map_before.groups, &load_map(&group_0).groups), []);
-    repair_all(&mut group_0);
+    complete_all_slot_moves(&mut group_0);
     assert_eq!(rebalance(&mut group_0), 0);
 }
 
-/// A commit may be based on an old map, in which a drained node still had slots. After `CloseNode`,
+/// A commit may be based on an old map, in which a drained node still had slots. After `CloseNodeToWrites`,
 /// a commit that places a shard on that node must be rejected, because the node may be removed at
 /// any time.
 #[test]
@@ -346,14 +346,14 @@ fn commit_with_shards_on_closed_node_is_rejected() {
             to: NodeId(15),
         })
         .unwrap();
-    let close_command = ClusterCommand::CloseNode { node: NodeId(5) };
+    let close_command = ClusterCommand::CloseNodeToWrites { node: NodeId(5) };
     assert!(matches!(
         group_0.run(close_command.clone()),
         Err(ClusterRejection::NodeStillNeeded { .. })
     ));
-    repair_all(&mut group_0);
+    complete_all_slot_moves(&mut group_0);
     let current_epoch = load_map(&group_0).epoch;
-    group_0.apply_fences(GROUP, &mut replica);
+    group_0.deliver_pending_fences(GROUP, &mut replica);
     let config_version = GroupHead::load(&replica.table).unwrap().config;
     let put = |replica: &mut Replica, sequence, epoch| {
         let mut put = put_envelope(CommandId { lease, sequence }, "k", 5, etag(1));
@@ -368,7 +368,7 @@ fn commit_with_shards_on_closed_node_is_rejected() {
         "the commit should succeed, with an override for its shard on node 5"
     );
     group_0.run(close_command).unwrap();
-    group_0.apply_fences(GROUP, &mut replica);
+    group_0.deliver_pending_fences(GROUP, &mut replica);
     assert!(matches!(
         put(&mut replica, 2, old_epoch),
         Err(IndexRejection::StaleEpoch { .. })
@@ -382,7 +382,7 @@ fn commit_with_shards_on_closed_node_is_rejected() {
             nodes: vec![NodeId(5)],
         })
         .unwrap();
-    group_0.apply_fences(GROUP, &mut replica);
+    group_0.deliver_pending_fences(GROUP, &mut replica);
     assert!(
         put(&mut replica, 4, old_epoch).is_ok(),
         "a readmitted node should accept shards again"
@@ -392,17 +392,17 @@ fn commit_with_shards_on_closed_node_is_rejected() {
         state,
     };
     group_0.run(set_state(NodeState::Out)).unwrap();
-    repair_all(&mut group_0);
+    complete_all_slot_moves(&mut group_0);
     group_0
-        .run(ClusterCommand::CloseNode { node: NodeId(5) })
+        .run(ClusterCommand::CloseNodeToWrites { node: NodeId(5) })
         .unwrap();
-    group_0.apply_fences(GROUP, &mut replica);
+    group_0.deliver_pending_fences(GROUP, &mut replica);
     assert!(matches!(
         put(&mut replica, 5, old_epoch),
         Err(IndexRejection::StaleEpoch { .. })
     ));
     group_0.run(set_state(NodeState::Up)).unwrap();
-    group_0.apply_fences(GROUP, &mut replica);
+    group_0.deliver_pending_fences(GROUP, &mut replica);
     assert!(
         put(&mut replica, 6, old_epoch).is_ok(),
         "a node that is back in service should accept shards again"

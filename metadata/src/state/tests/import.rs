@@ -5,42 +5,51 @@ use super::{BUCKET, Replica, delete_command, etag, id, key, put_command};
 use crate::state::is_usage_consistent;
 use crate::table::Space;
 use tenfour_metadata_client::api::index::{
-    AttributeChange, DeleteConditions, IndexCommand, IndexDone, IndexQuery, IndexRejection,
-    IndexReply, IndexResponse, NewVersion, Precondition, VersionListEntry, VersionsRequest,
+    AttributeChange, DeleteConditions, IndexCommand, IndexQuery, IndexRejection, IndexReply,
+    IndexResponse, IndexSuccess, NewVersion, Precondition, VersionListEntry, VersionsRequest,
 };
 use tenfour_types::{Attributes, ForeignId, VersionId, VersionRef, Versioning};
 
-const DUPLICATE: IndexReply = Err(IndexRejection::PreconditionFailed);
+const INSERT_REJECTED: IndexReply = Err(IndexRejection::PreconditionFailed);
 
 /// A replica with helpers that change and list the versions of the key `k`.
 struct KeyHistory {
     replica: Replica,
-    sequence: u64,
+    next_sequence: u64,
 }
 
-fn imported_id(order: u64) -> VersionId {
-    VersionId::imported(order, format!("foreign-version-{order}").parse().unwrap())
+fn imported_id(sort_order: u64) -> VersionId {
+    VersionId::imported(
+        sort_order,
+        format!("foreign-version-{sort_order}").parse().unwrap(),
+    )
 }
 
 impl KeyHistory {
     fn new() -> Self {
         Self {
             replica: Replica::new(),
-            sequence: 0,
+            next_sequence: 0,
         }
     }
 
     fn run(&mut self, command: IndexCommand) -> IndexReply {
-        let reply = self.replica.run(id(1, self.sequence), command);
-        self.sequence += 1;
+        let reply = self.replica.run(id(1, self.next_sequence), command);
+        self.next_sequence += 1;
         reply
     }
 
     fn next_put_command(&mut self) -> IndexCommand {
-        put_command(id(1, self.sequence), "k", 10, etag(1), Precondition::None)
+        put_command(
+            id(1, self.next_sequence),
+            "k",
+            10,
+            etag(1),
+            Precondition::None,
+        )
     }
 
-    fn place(&mut self, version_id: VersionId) -> IndexReply {
+    fn insert_imported_version(&mut self, version_id: VersionId) -> IndexReply {
         let IndexCommand::PutObject {
             bucket,
             key,
@@ -55,7 +64,7 @@ impl KeyHistory {
             id: version_id,
             ..Attributes::default()
         };
-        self.run(IndexCommand::PlaceVersion {
+        self.run(IndexCommand::InsertCopiedVersion {
             bucket,
             key,
             manifest,
@@ -87,12 +96,12 @@ impl KeyHistory {
             key: key("k"),
             version,
             conditions: DeleteConditions::default(),
-            marker,
+            marker_params: marker,
             deleted_ms: 0,
             bypass_governance: false,
         };
         match self.run(command) {
-            Ok(IndexDone::VersionDeleted { id, .. }) => id,
+            Ok(IndexSuccess::VersionDeleted { id, .. }) => id,
             other => panic!("{other:?}"),
         }
     }
@@ -127,22 +136,22 @@ impl KeyHistory {
 
 #[test]
 fn imported_versions_are_sorted_by_id_and_inserted_only_once() {
-    for orders in [[1, 2, 3], [3, 2, 1], [2, 3, 1], [1, 3, 2]] {
+    for insertion_order in [[1, 2, 3], [3, 2, 1], [2, 3, 1], [1, 3, 2]] {
         let mut history = KeyHistory::new();
         history.replica.count_usage(100);
-        for order in orders {
+        for order in insertion_order {
             assert_eq!(
-                history.place(imported_id(order)),
-                Ok(IndexDone::Version(imported_id(order)))
+                history.insert_imported_version(imported_id(order)),
+                Ok(IndexSuccess::Version(imported_id(order)))
             );
         }
         assert_eq!(
-            orders.map(|order| history.place(imported_id(order))),
-            [DUPLICATE, DUPLICATE, DUPLICATE]
+            insertion_order.map(|order| history.insert_imported_version(imported_id(order))),
+            [INSERT_REJECTED, INSERT_REJECTED, INSERT_REJECTED]
         );
         assert_eq!(history.list_version_ids(), [3, 2, 1].map(imported_id));
         assert!(is_usage_consistent(&history.replica.table).unwrap());
-        for order in orders {
+        for order in insertion_order {
             assert_eq!(
                 history.delete(Some(imported_id(order).to_ref())),
                 Some(imported_id(order))
@@ -153,32 +162,43 @@ fn imported_versions_are_sorted_by_id_and_inserted_only_once() {
 }
 
 #[test]
-fn clients_delete_marker_stays_above_versions_that_arrive_later() {
+fn delete_marker_from_client_stays_current_when_versions_are_imported_later() {
     let mut history = KeyHistory::new();
-    let marker = history.delete(None).unwrap();
-    history.place(imported_id(u64::MAX)).unwrap();
-    assert_eq!(history.list_version_ids(), [marker, imported_id(u64::MAX)]);
+    let delete_marker_id = history.delete(None).unwrap();
+    history
+        .insert_imported_version(imported_id(u64::MAX))
+        .unwrap();
+    assert_eq!(
+        history.list_version_ids(),
+        [delete_marker_id, imported_id(u64::MAX)]
+    );
     assert_eq!(history.replica.object("k"), None);
 }
 
 #[test]
-fn null_version_replaces_only_an_older_imported_one() {
+fn imported_null_version_replaces_only_an_older_imported_null_version() {
     let (mut history, null_version) = (KeyHistory::new(), |order| {
         VersionId::imported(order, ForeignId::NULL)
     });
-    history.place(null_version(5)).unwrap();
-    assert_eq!(history.place(null_version(4)), DUPLICATE);
-    history.place(null_version(6)).unwrap();
+    history.insert_imported_version(null_version(5)).unwrap();
+    assert_eq!(
+        history.insert_imported_version(null_version(4)),
+        INSERT_REJECTED
+    );
+    history.insert_imported_version(null_version(6)).unwrap();
     assert_eq!(history.list_version_ids(), [null_version(6)]);
     let put = history.next_put_command();
     history.run(put).unwrap();
-    assert_eq!(history.place(null_version(7)), DUPLICATE);
+    assert_eq!(
+        history.insert_imported_version(null_version(7)),
+        INSERT_REJECTED
+    );
 }
 
 #[test]
 fn deferred_tombstone_takes_effect_only_when_a_version_is_deleted() {
     let mut history = KeyHistory::new();
-    history.place(imported_id(1)).unwrap();
+    history.insert_imported_version(imported_id(1)).unwrap();
     let add_tombstone = IndexCommand::AddImportTombstone {
         bucket: BUCKET,
         key: key("k"),
@@ -192,24 +212,30 @@ fn deferred_tombstone_takes_effect_only_when_a_version_is_deleted() {
     };
     assert!(history.run(conditional_delete).is_err());
     assert_eq!(history.delete(Some(imported_id(9).to_ref())), None);
-    history.place(imported_id(2)).unwrap();
+    history.insert_imported_version(imported_id(2)).unwrap();
 
     history.delete(Some(imported_id(2).to_ref())).unwrap();
-    assert_eq!(history.place(imported_id(2)), DUPLICATE);
+    assert_eq!(
+        history.insert_imported_version(imported_id(2)),
+        INSERT_REJECTED
+    );
     history.run(add_tombstone).unwrap();
-    assert_eq!(history.place(imported_id(2)), DUPLICATE);
+    assert_eq!(
+        history.insert_imported_version(imported_id(2)),
+        INSERT_REJECTED
+    );
 }
 
 #[test]
-fn source_attributes_apply_until_a_client_changes_them() {
-    let from_source = |legal_hold| AttributeChange::Imported {
+fn import_updates_attributes_only_until_a_client_changes_them() {
+    let imported_attributes = |legal_hold| AttributeChange::Imported {
         tags: Vec::new(),
         retention: None,
         legal_hold,
     };
     let rejected = Err(IndexRejection::PreconditionFailed);
     let mut history = KeyHistory::new();
-    history.place(imported_id(1)).unwrap();
+    history.insert_imported_version(imported_id(1)).unwrap();
     history
         .run(IndexCommand::AddImportTombstone {
             bucket: BUCKET,
@@ -218,7 +244,7 @@ fn source_attributes_apply_until_a_client_changes_them() {
         })
         .unwrap();
     for legal_hold in [true, false] {
-        history.change(from_source(legal_hold)).unwrap();
+        history.change(imported_attributes(legal_hold)).unwrap();
         let query = IndexQuery::Object {
             bucket: BUCKET,
             key: key("k"),
@@ -230,14 +256,14 @@ fn source_attributes_apply_until_a_client_changes_them() {
         assert_eq!(view.attributes.legal_hold, legal_hold);
     }
     history.change(AttributeChange::LegalHold(true)).unwrap();
-    assert_eq!(history.change(from_source(false)), rejected);
+    assert_eq!(history.change(imported_attributes(false)), rejected);
     // New versions of the key are still imported.
-    history.place(imported_id(2)).unwrap();
+    history.insert_imported_version(imported_id(2)).unwrap();
 
     let mut history = KeyHistory::new();
     let put = history.next_put_command();
     history.run(put).unwrap();
-    assert_eq!(history.change(from_source(true)), rejected);
+    assert_eq!(history.change(imported_attributes(true)), rejected);
 }
 
 #[test]
@@ -251,11 +277,14 @@ fn tombstone_keeps_a_key_deleted_until_it_is_cleared() {
         })
         .unwrap();
     history.run(delete_command("k")).unwrap();
-    assert_eq!(history.place(imported_id(1)), DUPLICATE);
+    assert_eq!(
+        history.insert_imported_version(imported_id(1)),
+        INSERT_REJECTED
+    );
     for existed in [true, false] {
         assert_eq!(
             history.run(IndexCommand::ClearImport { bucket: BUCKET }),
-            Ok(IndexDone::Deleted { existed })
+            Ok(IndexSuccess::Deleted { existed })
         );
     }
     assert_eq!(history.replica.row_count(Space::Objects), 0);

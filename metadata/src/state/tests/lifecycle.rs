@@ -3,17 +3,17 @@
 
 use super::{BUCKET, Replica, etag, id, key, put_command};
 use tenfour_metadata_client::api::index::{
-    DeleteConditions, IndexCommand, IndexDone, IndexQuery, IndexRejection, IndexResponse,
+    DeleteConditions, IndexCommand, IndexQuery, IndexRejection, IndexResponse, IndexSuccess,
     LifecycleScanProgress, NewVersion, Precondition,
 };
 use tenfour_types::{ObjectKey, VersionId, VersionRef, Versioning};
 
 #[test]
-fn lifecycle_progress_is_monotonic() {
+fn lifecycle_scan_progress_never_moves_backwards() {
     let mut replica = Replica::new();
     let mut record_progress = |scan: &LifecycleScanProgress| {
         let reply = replica.run(id(0, 0), IndexCommand::RecordLifecycle(scan.clone()));
-        assert_eq!(reply, Ok(IndexDone::Done));
+        assert_eq!(reply, Ok(IndexSuccess::Done));
         match replica.query(&IndexQuery::Lifecycle) {
             IndexResponse::Lifecycle(scan) => scan,
             other => panic!("{other:?}"),
@@ -81,20 +81,20 @@ fn version_that_became_current_again_is_not_expired_as_noncurrent() {
         other => panic!("{other:?}"),
     };
     let mut commit_version = |sequence, command| match replica.run(id(1, sequence), command) {
-        Ok(IndexDone::Version(version)) => version,
+        Ok(IndexSuccess::Version(version)) => version,
         other => panic!("{other:?}"),
     };
     let [first_version, second_version] =
         [1, 2].map(|sequence| commit_version(sequence, put(sequence)));
-    let delete = |version: VersionId, is_noncurrent| IndexCommand::DeleteVersion {
+    let delete = |version: VersionId, only_if_noncurrent| IndexCommand::DeleteVersion {
         bucket: BUCKET,
         key: key("k"),
         version: Some(VersionRef::Id(version)),
         conditions: DeleteConditions {
-            is_noncurrent,
+            is_noncurrent: only_if_noncurrent,
             ..DeleteConditions::default()
         },
-        marker: new_version(9),
+        marker_params: new_version(9),
         deleted_ms: 1,
         bypass_governance: false,
     };

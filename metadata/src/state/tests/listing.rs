@@ -19,9 +19,10 @@ fn table_with_keys<'a>(keys: impl IntoIterator<Item = &'a str>) -> MemoryTable {
 }
 
 fn list(table: &dyn Table, request: &ListRequest) -> ListPage {
-    let IndexResponse::List(page) = query_index(table, 1, &IndexQuery::List(request.clone()))
-        .unwrap()
-        .response
+    let IndexResponse::List(page) =
+        query_object_group(table, 1, &IndexQuery::List(request.clone()))
+            .unwrap()
+            .response
     else {
         panic!("unexpected response type")
     };
@@ -31,19 +32,19 @@ fn list(table: &dyn Table, request: &ListRequest) -> ListPage {
 /// Computes a listing page from all keys, as S3 defines it. Returns its entries, and whether more
 /// follow.
 fn naive_listing(keys: &BTreeSet<String>, request: &ListRequest) -> (Vec<String>, bool) {
-    let key_or_common_prefix = |key: &String| {
-        let rest = key.strip_prefix(&request.prefix)?;
+    let to_listing_entry = |key: &String| {
+        let key_after_prefix = key.strip_prefix(&request.prefix)?;
         let delimiter = request.delimiter.as_deref().unwrap_or_default();
         let delimiter_position = if delimiter.is_empty() {
             None
         } else {
-            rest.find(delimiter)
+            key_after_prefix.find(delimiter)
         };
         Some(delimiter_position.map_or(key.clone(), |index| {
             key[..request.prefix.len() + index + delimiter.len()].to_owned()
         }))
     };
-    let entries: BTreeSet<String> = keys.iter().filter_map(key_or_common_prefix).collect();
+    let entries: BTreeSet<String> = keys.iter().filter_map(to_listing_entry).collect();
     let is_after_start_key = |entry: &&String| {
         request
             .after
@@ -222,6 +223,6 @@ fn listing_shows_storage_class_of_each_object() {
     let entries = list(&table, &request).entries;
     assert!(matches!(&entries[0], ListEntry::Object { key, .. } if key == "a"));
     assert!(
-        matches!(&entries[1], ListEntry::ObjectInClass { key, class, .. } if key == "b" && class == "STANDARD_IA")
+        matches!(&entries[1], ListEntry::ObjectWithStorageClass { key, class, .. } if key == "b" && class == "STANDARD_IA")
     );
 }

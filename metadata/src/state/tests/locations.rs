@@ -22,7 +22,7 @@ fn move_command(group: u16, from_replica: u64, to_replica: u64) -> ClusterComman
     }
 }
 
-fn location_command(group: u16, replicas: &[u64], membership_index: u64) -> ClusterCommand {
+fn location_report_command(group: u16, replicas: &[u64], membership_index: u64) -> ClusterCommand {
     ClusterCommand::GroupLocated {
         group: MetaGroupId(group),
         replicas: replicas.iter().copied().collect(),
@@ -33,10 +33,12 @@ fn location_command(group: u16, replicas: &[u64], membership_index: u64) -> Clus
 #[test]
 fn locations_are_unset_until_first_move() {
     let mut group_0 = GroupZero::new();
-    group_0.run(location_command(1, &[1, 2, 3], 7)).unwrap();
+    group_0
+        .run(location_report_command(1, &[1, 2, 3], 7))
+        .unwrap();
     assert_eq!(locations(&group_0.table).unwrap(), None);
     assert_eq!(
-        group_0.run(ClusterCommand::CancelMove),
+        group_0.run(ClusterCommand::CancelGroupMove),
         Err(ClusterRejection::NoMoveToCancel)
     );
     assert_eq!(
@@ -55,7 +57,9 @@ fn moves_run_one_at_a_time_and_end_when_the_location_is_reported() {
         Err(ClusterRejection::MoveInProgress(GROUP))
     );
     // A location report that still lists the old replicas does not end the move.
-    group_0.run(location_command(1, &[1, 2, 3], 7)).unwrap();
+    group_0
+        .run(location_report_command(1, &[1, 2, 3], 7))
+        .unwrap();
     let current_move = GroupMove {
         group: GROUP,
         from: 1,
@@ -63,11 +67,15 @@ fn moves_run_one_at_a_time_and_end_when_the_location_is_reported() {
         is_cancelled: false,
     };
     assert_eq!(current_locations(&group_0).current_move, Some(current_move));
-    group_0.run(location_command(1, &[2, 3, 4], 9)).unwrap();
+    group_0
+        .run(location_report_command(1, &[2, 3, 4], 9))
+        .unwrap();
     assert_eq!(current_locations(&group_0).current_move, None);
     // A report with an older membership log index, such as a delayed one from a previous leader, is
     // ignored.
-    group_0.run(location_command(1, &[1, 2, 3], 7)).unwrap();
+    group_0
+        .run(location_report_command(1, &[1, 2, 3], 7))
+        .unwrap();
     assert_eq!(
         current_locations(&group_0).groups[&GROUP].replicas,
         BTreeSet::from([2, 3, 4])
@@ -81,14 +89,16 @@ fn moves_run_one_at_a_time_and_end_when_the_location_is_reported() {
         );
     }
     group_0.run(move_command(1, 4, 1)).unwrap();
-    group_0.run(ClusterCommand::CancelMove).unwrap();
+    group_0.run(ClusterCommand::CancelGroupMove).unwrap();
     assert!(
         current_locations(&group_0)
             .current_move
             .unwrap()
             .is_cancelled
     );
-    group_0.run(location_command(1, &[2, 3, 4], 9)).unwrap();
+    group_0
+        .run(location_report_command(1, &[2, 3, 4], 9))
+        .unwrap();
     assert_eq!(current_locations(&group_0).current_move, None);
 }
 
@@ -106,7 +116,9 @@ fn split_and_move_are_mutually_exclusive_and_child_inherits_location() {
         group_0.run(split_command(1)),
         Err(ClusterRejection::MoveInProgress(GROUP))
     );
-    group_0.run(location_command(1, &[2, 3, 4], 9)).unwrap();
+    group_0
+        .run(location_report_command(1, &[2, 3, 4], 9))
+        .unwrap();
     group_0.run(split_command(1)).unwrap();
     assert_eq!(
         group_0.run(move_command(1, 2, 5)),
@@ -115,7 +127,7 @@ fn split_and_move_are_mutually_exclusive_and_child_inherits_location() {
     let child_group = MetaGroupId(3);
     for replica in 2..=4 {
         group_0
-            .run(ClusterCommand::GroupCopied {
+            .run(ClusterCommand::ReportSplitCopy {
                 group: child_group,
                 replica,
                 has_copy: true,

@@ -27,7 +27,7 @@ mod usage;
 mod version_lists;
 mod versions;
 
-use crate::state::{apply_index, init_index, query_index};
+use crate::state::{apply_object_group_command, init_object_group_tables, query_object_group};
 use crate::table::{Changes, MemoryTable, Overlay, Space, Table};
 use tenfour_metadata_client::api::Envelope;
 use tenfour_metadata_client::api::index::{
@@ -147,12 +147,12 @@ pub(super) fn part_command(
     id: CommandId,
     key_name: &str,
     upload: UploadId,
-    number: u32,
+    part_number: u32,
     size: u64,
 ) -> IndexCommand {
     let (stripes, extents) = stripes(id, size);
     let part = Part {
-        number,
+        number: part_number,
         version: id,
         size,
         etag: etag(0),
@@ -173,9 +173,9 @@ pub(super) fn complete_command(
     id: CommandId,
     key_name: &str,
     upload: UploadId,
-    parts: &[(u32, CommandId, u64)],
+    part_numbers_versions_and_sizes: &[(u32, CommandId, u64)],
 ) -> IndexCommand {
-    let part_refs = parts
+    let part_refs = part_numbers_versions_and_sizes
         .iter()
         .map(|&(number, version, bytes)| PartRef {
             number,
@@ -183,9 +183,12 @@ pub(super) fn complete_command(
             bytes,
         })
         .collect();
-    let size = parts.iter().map(|(_, _, bytes)| bytes).sum();
+    let size = part_numbers_versions_and_sizes
+        .iter()
+        .map(|(_, _, bytes)| bytes)
+        .sum();
     let object_etag = ETag {
-        parts: Some(parts.len() as u32),
+        parts: Some(part_numbers_versions_and_sizes.len() as u32),
         ..etag(id.sequence)
     };
     let manifest = manifest(
@@ -267,7 +270,7 @@ pub(super) struct Replica {
     pub(super) table: MemoryTable,
     pub(super) applied_index: u64,
     /// The row changes made by each applied command, in log order.
-    pub(super) changes: Vec<Changes>,
+    pub(super) changes_per_command: Vec<Changes>,
     last_fence_number: u64,
 }
 
@@ -275,11 +278,11 @@ impl Replica {
     /// Creates a replica with leases 1 and 2 granted.
     pub(super) fn new() -> Self {
         let mut table = MemoryTable::default();
-        init_index(&mut table, GROUP).unwrap();
+        init_object_group_tables(&mut table, GROUP).unwrap();
         let mut replica = Self {
             table,
             applied_index: 0,
-            changes: Vec::new(),
+            changes_per_command: Vec::new(),
             last_fence_number: 0,
         };
         replica.fence(Fence::LeaseGranted(LeaseId(1)));
@@ -290,9 +293,9 @@ impl Replica {
     pub(super) fn apply(&mut self, envelope: &Envelope<IndexCommand>) -> IndexReply {
         self.applied_index += 1;
         let mut overlay = Overlay::new(&self.table);
-        let reply = apply_index(&mut overlay, self.applied_index, envelope).unwrap();
+        let reply = apply_object_group_command(&mut overlay, self.applied_index, envelope).unwrap();
         let changes = overlay.into_changes();
-        self.changes.push(changes.clone());
+        self.changes_per_command.push(changes.clone());
         self.table.apply(changes);
         reply
     }
@@ -329,7 +332,7 @@ impl Replica {
     }
 
     pub(super) fn query(&self, query: &IndexQuery) -> IndexResponse {
-        query_index(&self.table, self.applied_index, query)
+        query_object_group(&self.table, self.applied_index, query)
             .unwrap()
             .response
     }
@@ -347,7 +350,7 @@ impl Replica {
         };
         let view = view?;
         assert_eq!(
-            covered_bytes(&view.segments),
+            contiguous_segment_bytes(&view.segments),
             view.manifest.size,
             "{key_name}: the segments should cover the whole object"
         );
@@ -366,7 +369,7 @@ impl Replica {
         }) else {
             panic!("unexpected response type")
         };
-        segments.map(|segments| covered_bytes(&segments))
+        segments.map(|segments| contiguous_segment_bytes(&segments))
     }
 
     pub(super) fn live_bytes(&self) -> Vec<(StripeId, u32)> {
@@ -426,7 +429,7 @@ impl Replica {
     }
 }
 
-pub(super) fn covered_bytes(segments: &[Segment]) -> u64 {
+pub(super) fn contiguous_segment_bytes(segments: &[Segment]) -> u64 {
     let mut offset = 0;
     for segment in segments {
         assert_eq!(

@@ -5,7 +5,7 @@ use super::*;
 use crate::state::{is_stripe_index_consistent, is_usage_consistent};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
-use tenfour_metadata_client::api::index::{IndexDone, IndexRejection};
+use tenfour_metadata_client::api::index::{IndexRejection, IndexSuccess};
 
 const OBJECT_KEYS: [&str; 4] = ["a", "a/b", "b", "ü"];
 
@@ -36,7 +36,7 @@ pub(super) enum Op {
     Complete {
         lease: u64,
         upload: usize,
-        skipped_parts: usize,
+        leading_parts_to_skip: usize,
     },
     Abort {
         lease: u64,
@@ -46,22 +46,22 @@ pub(super) enum Op {
         lease: u64,
         name: usize,
     },
-    Repeat {
-        age: usize,
+    ResendCommand {
+        command_age: usize,
     },
     Watermark {
         lease: u64,
-        advances_commands: bool,
-        advances_reads: bool,
+        advances_command_watermark: bool,
+        advances_read_watermark: bool,
     },
     EndLease,
     CloseBucket,
     ReopenBucket,
     AdvanceConfig,
-    IndexStripes {
+    BackfillStripeIndex {
         limit: u32,
     },
-    CountUsage {
+    BackfillUsage {
         limit: u32,
     },
 }
@@ -80,25 +80,25 @@ pub(super) fn ops(max_ops: usize) -> impl Strategy<Value = Vec<Op>> {
         6 => (lease.clone(), upload.clone(), 1..4u32, prop_oneof![Just(3), Just(6 * MIB), Just(23 * MIB)])
             .prop_map(|(lease, upload, number, bytes)| Op::PutPart { lease, upload, number, bytes }),
         3 => (lease.clone(), upload.clone(), 0..3usize)
-            .prop_map(|(lease, upload, skipped_parts)| Op::Complete { lease, upload, skipped_parts }),
+            .prop_map(|(lease, upload, skipped_parts)| Op::Complete { lease, upload, leading_parts_to_skip: skipped_parts }),
         1 => (lease.clone(), upload).prop_map(|(lease, upload)| Op::Abort { lease, upload }),
-        8 => (0..64usize).prop_map(|age| Op::Repeat { age }),
+        8 => (0..64usize).prop_map(|age| Op::ResendCommand { command_age: age }),
         4 => (lease, any::<bool>(), any::<bool>())
-            .prop_map(|(lease, advances_commands, advances_reads)| Op::Watermark { lease, advances_commands, advances_reads }),
-        2 => (1..4u32).prop_map(|limit| Op::IndexStripes { limit }),
-        2 => (1..4u32).prop_map(|limit| Op::CountUsage { limit }),
+            .prop_map(|(lease, advances_commands, advances_reads)| Op::Watermark { lease, advances_command_watermark: advances_commands, advances_read_watermark: advances_reads }),
+        2 => (1..4u32).prop_map(|limit| Op::BackfillStripeIndex { limit }),
+        2 => (1..4u32).prop_map(|limit| Op::BackfillUsage { limit }),
         1 => prop_oneof![4 => Just(Op::CloseBucket), 8 => Just(Op::ReopenBucket), 4 => Just(Op::AdvanceConfig), 1 => Just(Op::EndLease)],
     ];
     prop::collection::vec(op, 1..max_ops)
 }
 
-type Parts = BTreeMap<u32, (CommandId, u64)>;
+type PartsByNumber = BTreeMap<u32, (CommandId, u64)>;
 
 /// The simplest possible model of the client-visible behaviour.
 #[derive(Default)]
 struct Model {
     objects: BTreeMap<String, (CommandId, u64, ETag)>,
-    uploads: BTreeMap<UploadId, (String, Parts)>,
+    uploads: BTreeMap<UploadId, (String, PartsByNumber)>,
     completed_uploads: BTreeMap<UploadId, (CommandId, ETag)>,
     replies: BTreeMap<CommandId, IndexReply>,
     command_watermarks: BTreeMap<u64, u64>,
@@ -143,22 +143,22 @@ impl Model {
             } => {
                 self.check_precondition(key, precondition)?;
                 self.put(key, manifest);
-                Ok(IndexDone::Done)
+                Ok(IndexSuccess::Done)
             }
             IndexCommand::DeleteObject {
                 key, precondition, ..
             } => {
                 self.check_precondition(key, precondition)?;
-                Ok(IndexDone::Deleted {
+                Ok(IndexSuccess::Deleted {
                     existed: self.objects.remove(key.as_str()).is_some(),
                 })
             }
             IndexCommand::CreateUpload { key, .. } => {
                 self.uploads.insert(
                     UploadId(envelope.id),
-                    (key.as_str().to_owned(), Parts::new()),
+                    (key.as_str().to_owned(), PartsByNumber::new()),
                 );
-                Ok(IndexDone::Done)
+                Ok(IndexSuccess::Done)
             }
             IndexCommand::PutPart { upload, part, .. } => {
                 let (_, parts) = self
@@ -166,13 +166,13 @@ impl Model {
                     .get_mut(upload)
                     .ok_or(IndexRejection::NoSuchUpload)?;
                 parts.insert(part.number, (part.version, part.size));
-                Ok(IndexDone::Done)
+                Ok(IndexSuccess::Done)
             }
             IndexCommand::AbortUpload { upload, .. } => {
                 self.uploads
                     .remove(upload)
                     .ok_or(IndexRejection::NoSuchUpload)?;
-                Ok(IndexDone::Done)
+                Ok(IndexSuccess::Done)
             }
             IndexCommand::CompleteUpload {
                 key,
@@ -182,7 +182,7 @@ impl Model {
                 ..
             } => {
                 if let Some(&(version, etag)) = self.completed_uploads.get(upload) {
-                    return Ok(IndexDone::Completed { version, etag });
+                    return Ok(IndexSuccess::Completed { version, etag });
                 }
                 let (_, stored_parts) = self
                     .uploads
@@ -211,7 +211,7 @@ impl Model {
                 self.completed_uploads
                     .insert(*upload, (manifest.version, manifest.etag));
                 self.put(key, manifest);
-                Ok(IndexDone::Completed {
+                Ok(IndexSuccess::Completed {
                     version: manifest.version,
                     etag: manifest.etag,
                 })
@@ -223,14 +223,14 @@ impl Model {
                     .get(key.as_str())
                     .filter(|(_, _, etag)| etag.parts.is_none());
                 stored_object
-                    .map(|_| IndexDone::Done)
+                    .map(|_| IndexSuccess::Done)
                     .ok_or(IndexRejection::PreconditionFailed)
             }
             IndexCommand::Fence { .. }
             | IndexCommand::Watermark { .. }
             | IndexCommand::ClearOverrides { .. }
             | IndexCommand::SpreadShards { .. }
-            | IndexCommand::IndexStripes { .. }
+            | IndexCommand::BuildStripeIndex { .. }
             | IndexCommand::CountUsage { .. } => {
                 panic!("the model handles only the commands that clients send")
             }
@@ -309,13 +309,13 @@ struct Harness {
     model: Model,
     sent_commands: Vec<Envelope<IndexCommand>>,
     uploads: Vec<(UploadId, &'static str)>,
-    next_sequence: u64,
+    last_sequence: u64,
 }
 
 impl Harness {
-    fn step(&mut self, op: &Op) {
+    fn apply_op(&mut self, op: &Op) {
         match *op {
-            Op::Repeat { age } => {
+            Op::ResendCommand { command_age: age } => {
                 if let Some(envelope) = self
                     .sent_commands
                     .len()
@@ -328,8 +328,8 @@ impl Harness {
             }
             Op::Watermark {
                 lease,
-                advances_commands,
-                advances_reads,
+                advances_command_watermark: advances_commands,
+                advances_read_watermark: advances_reads,
             } => self.publish_watermark(lease, advances_commands, advances_reads),
             Op::EndLease => {
                 self.replica.fence(Fence::LeaseEnded(LeaseId(2)));
@@ -348,12 +348,12 @@ impl Harness {
                 self.replica
                     .fence(Fence::Config(ConfigVersion(self.model.config_version)));
             }
-            Op::IndexStripes { limit } => {
+            Op::BackfillStripeIndex { limit } => {
                 self.replica
-                    .run(id(0, 0), IndexCommand::IndexStripes { limit })
+                    .run(id(0, 0), IndexCommand::BuildStripeIndex { limit })
                     .unwrap();
             }
-            Op::CountUsage { limit } => self.replica.count_usage(limit),
+            Op::BackfillUsage { limit } => self.replica.count_usage(limit),
             ref client_op => {
                 if let Some((id, command)) = self.build_command(client_op) {
                     // Every seventh command uses the previous configuration version.
@@ -379,7 +379,7 @@ impl Harness {
             // The replies may differ in one case: the replica forgets a completed upload once its
             // object has been overwritten or deleted and the data freed, whereas the model never
             // forgets it.
-            let is_completed_object_replaced = matches!(expected, Ok(IndexDone::Completed { version, .. })
+            let is_completed_object_replaced = matches!(expected, Ok(IndexSuccess::Completed { version, .. })
                 if self.model.objects.values().all(|(stored_version, _, _)| *stored_version != version));
             assert!(
                 is_completed_object_replaced && reply == Err(IndexRejection::NoSuchUpload),
@@ -391,7 +391,7 @@ impl Harness {
 
     fn publish_watermark(&mut self, lease: u64, advances_commands: bool, advances_reads: bool) {
         let commands_below = if advances_commands {
-            self.next_sequence.saturating_sub(5)
+            self.last_sequence.saturating_sub(5)
         } else {
             0
         };
@@ -415,8 +415,8 @@ impl Harness {
     }
 
     fn build_command(&mut self, op: &Op) -> Option<(CommandId, IndexCommand)> {
-        self.next_sequence += 1;
-        let sequence = self.next_sequence;
+        self.last_sequence += 1;
+        let sequence = self.last_sequence;
         let build_precondition =
             |key_index: usize, etag_seed, precondition_kind| match precondition_kind {
                 1 => Precondition::Absent,
@@ -482,7 +482,7 @@ impl Harness {
             Op::Complete {
                 lease,
                 upload,
-                skipped_parts,
+                leading_parts_to_skip: skipped_parts,
             } => {
                 let (upload, name) = self.recent_upload(upload)?;
                 let stored_parts = self
@@ -574,17 +574,17 @@ impl Harness {
 }
 
 /// Applies `ops` to a new replica, checking it against the model, and returns the replica.
-pub(super) fn replay(ops: &[Op]) -> Replica {
+pub(super) fn run_ops_against_model(ops: &[Op]) -> Replica {
     let (replica, model) = (Replica::new(), Model::default());
     let mut harness = Harness {
         replica,
         model,
         sent_commands: Vec::new(),
         uploads: Vec::new(),
-        next_sequence: 0,
+        last_sequence: 0,
     };
     for op in ops {
-        harness.step(op);
+        harness.apply_op(op);
         assert!(
             is_usage_consistent(&harness.replica.table).unwrap(),
             "after {op:?}"
@@ -600,8 +600,8 @@ proptest! {
 
     #[test]
     fn state_machine_matches_model_and_is_deterministic(ops in ops(120)) {
-        let first_replica = replay(&ops);
-        let second_replica = replay(&ops);
+        let first_replica = run_ops_against_model(&ops);
+        let second_replica = run_ops_against_model(&ops);
         prop_assert!(first_replica.table == second_replica.table, "the same commands should produce the same rows");
     }
 }

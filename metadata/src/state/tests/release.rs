@@ -2,7 +2,7 @@
 //! (freed).
 
 use super::*;
-use tenfour_metadata_client::api::index::{IndexDone, IndexRejection};
+use tenfour_metadata_client::api::index::{IndexRejection, IndexSuccess};
 use tenfour_types::limits::PART_BYTES_MIN;
 
 fn create_upload(replica: &mut Replica, sequence: u64, name: &str) -> UploadId {
@@ -21,19 +21,23 @@ fn replaced_version_is_readable_until_all_read_watermarks_pass_it() {
     replica
         .apply(&put_envelope(id(1, 2), "k", 7, etag(2)))
         .unwrap();
-    let replacement_index = replica.applied_index;
+    let overwrite_log_index = replica.applied_index;
     assert_eq!(replica.readable_bytes("k", id(1, 1)), Some(25 * MIB));
     assert_eq!(replica.readable_bytes("other", id(1, 1)), None);
-    replica.publish_watermark(1, 0, replacement_index).unwrap();
     replica
-        .publish_watermark(2, 0, replacement_index - 1)
+        .publish_watermark(1, 0, overwrite_log_index)
+        .unwrap();
+    replica
+        .publish_watermark(2, 0, overwrite_log_index - 1)
         .unwrap();
     assert_eq!(
         replica.readable_bytes("k", id(1, 1)),
         Some(25 * MIB),
         "the old version should stay readable while a read of lease 2 may still be running"
     );
-    replica.publish_watermark(2, 0, replacement_index).unwrap();
+    replica
+        .publish_watermark(2, 0, overwrite_log_index)
+        .unwrap();
     assert_eq!(replica.readable_bytes("k", id(1, 1)), None);
     assert_eq!(replica.live_bytes().len(), 1);
     assert_eq!(
@@ -58,7 +62,7 @@ fn replaced_version_is_readable_until_all_read_watermarks_pass_it() {
 }
 
 #[test]
-fn watermark_cannot_run_ahead_of_log() {
+fn read_watermark_is_capped_at_current_log_index() {
     let mut replica = Replica::new();
     replica.publish_watermark(1, 0, u64::MAX).unwrap();
     replica.publish_watermark(2, 0, u64::MAX).unwrap();
@@ -72,7 +76,7 @@ fn watermark_cannot_run_ahead_of_log() {
 }
 
 #[test]
-fn release_work_is_bounded_per_command_and_keeps_up_without_watermarks() {
+fn freeing_data_is_bounded_per_command_and_keeps_up_despite_rare_watermarks() {
     let mut replica = Replica::new();
     let huge_size = 4000 * 10 * MIB;
     replica
@@ -172,7 +176,7 @@ fn complete_upload_is_atomic() {
         parts: Some(3),
         ..etag(20)
     };
-    let completion_reply = Ok(IndexDone::Completed {
+    let completion_reply = Ok(IndexSuccess::Completed {
         version: id(1, 20),
         etag: multipart_etag,
     });
@@ -422,7 +426,7 @@ fn uploads_and_parts_are_listed_in_pages() {
 }
 
 #[test]
-fn upload_listing_keeps_only_storage_class_and_acl() {
+fn upload_listing_returns_only_storage_class_and_acl_headers() {
     let mut replica = Replica::new();
     let storage_class_header = ("x-amz-storage-class".to_owned(), "STANDARD_IA".to_owned());
     let acl_header = (

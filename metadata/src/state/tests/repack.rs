@@ -1,7 +1,7 @@
 //! Tests of repacking, which rewrites small objects into new stripes.
 
 use super::*;
-use tenfour_metadata_client::api::index::{IndexDone, IndexRejection, NewVersion, RepackPage};
+use tenfour_metadata_client::api::index::{IndexRejection, IndexSuccess, NewVersion, RepackPage};
 use tenfour_types::{Attributes, Encryption, EncryptionKind, Versioning};
 
 const SMALL_OBJECT_BYTES: u32 = 100 << 10;
@@ -58,7 +58,7 @@ fn put_ten_small_objects(replica: &mut Replica) {
             manifest,
             stripes: vec![row],
         };
-        assert_eq!(replica.run(id, put), Ok(IndexDone::Done));
+        assert_eq!(replica.run(id, put), Ok(IndexSuccess::Done));
     }
 }
 
@@ -106,17 +106,17 @@ fn small_objects_spanning_shards_or_in_mostly_dead_stripes_are_repack_candidates
 #[test]
 fn noncurrent_versions_are_repack_candidates_unless_they_use_sse_c() {
     let mut replica = Replica::new();
-    for (sequence, kind) in (1..).zip([
+    for (sequence, encryption_kind) in (1..).zip([
         None,
         None,
         Some(EncryptionKind::Customer),
         Some(EncryptionKind::S3),
     ]) {
         let id = id(1, sequence);
-        let encryption = kind.map(|kind| {
+        let encryption = encryption_kind.map(|encryption_kind| {
             let (data_key, key_id) = (vec![1], String::new());
             Box::new(Encryption {
-                kind,
+                kind: encryption_kind,
                 data_key,
                 key_id,
                 context: None,
@@ -173,7 +173,7 @@ fn repack_preserves_object_and_releases_old_extents() {
         repack_command(&replica, id(1, 2), "k"),
         repack_command(&replica, id(2, 3), "k"),
     );
-    assert_eq!(replica.run(id(1, 2), repack), Ok(IndexDone::Done));
+    assert_eq!(replica.run(id(1, 2), repack), Ok(IndexSuccess::Done));
     assert_eq!(
         replica.object("k"),
         Some((id(1, 1), small_object_bytes)),

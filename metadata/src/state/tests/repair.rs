@@ -7,7 +7,7 @@ use super::*;
 use crate::state::{cluster_map, pending_fences};
 use std::sync::Arc;
 use tenfour_metadata_client::api::cluster::{ClusterCommand, ClusterRejection, ClusterSuccess};
-use tenfour_metadata_client::api::index::{DisplacedShard, IndexDone, IndexRejection, SlotMove};
+use tenfour_metadata_client::api::index::{DisplacedShard, IndexRejection, IndexSuccess, SlotMove};
 use tenfour_placement::{ClusterMap, DiskState, NodeState};
 use tenfour_types::{DiskId, NodeId, Override, ShardIndex};
 
@@ -67,7 +67,7 @@ fn lost_disk_is_replaced_in_one_epoch_with_unique_id() {
     };
     assert_eq!(
         group_0.run(invalid_command),
-        Err(ClusterRejection::DiskRejected(DiskId(5))),
+        Err(ClusterRejection::UnknownOrForeignDisk(DiskId(5))),
         "replacing another node's disk should be rejected"
     );
     let first_replacement = replace_disk(&mut group_0, 5, 5);
@@ -96,7 +96,7 @@ fn lost_disk_is_replaced_in_one_epoch_with_unique_id() {
         16,
         "no other slot should move"
     );
-    assert_eq!(map_after.groups_at_full_width(), 0);
+    assert_eq!(map_after.healthy_group_count(), 0);
     for (group, index) in slots {
         assert_eq!(
             map_after.groups[group.0 as usize].slot(index).sources,
@@ -132,7 +132,7 @@ fn lost_disk_is_replaced_in_one_epoch_with_unique_id() {
 }
 
 #[test]
-fn slot_is_marked_repaired_only_by_report_not_older_than_its_move() {
+fn repair_report_is_ignored_if_its_epoch_predates_the_slots_last_move() {
     let mut group_0 = cluster_with_fourteen_nodes();
     let replacement = replace_disk(&mut group_0, 5, 5);
     group_0.register(5, &[replacement.0]).unwrap();
@@ -204,7 +204,7 @@ fn marking_slots_repaired_creates_epoch_without_moves() {
     let replacement = replace_disk(&mut group_0, 5, 5);
     group_0.register(5, &[replacement.0]).unwrap();
     let map_after_move = load_map(&group_0);
-    group_0.apply_fences(GROUP, &mut replica);
+    group_0.deliver_pending_fences(GROUP, &mut replica);
     let slots = moving_slots(&map_after_move, replacement);
     group_0
         .run(ClusterCommand::SlotsRepaired {
@@ -213,7 +213,7 @@ fn marking_slots_repaired_creates_epoch_without_moves() {
             slots,
         })
         .unwrap();
-    assert_eq!(load_map(&group_0).groups_at_full_width(), 16);
+    assert_eq!(load_map(&group_0).healthy_group_count(), 16);
     let fences: Vec<Fence> = pending_fences(&group_0.table, GROUP, 99)
         .unwrap()
         .into_iter()
@@ -262,11 +262,11 @@ fn replica_with_overrides() -> Replica {
     replica
 }
 
-fn stripe_id(sequence: u64) -> StripeId {
+fn stripe_id(put_sequence: u64) -> StripeId {
     StripeId {
         meta_group: GROUP,
         lease: LeaseId(1),
-        counter: sequence * 1000,
+        counter: put_sequence * 1000,
     }
 }
 
@@ -280,7 +280,9 @@ fn stripes_with_overrides(
         after: start_after,
         limit,
     };
-    let IndexResponse::Stripes(rows) = query_index(&replica.table, 1, &query).unwrap().response
+    let IndexResponse::Stripes(rows) = query_object_group(&replica.table, 1, &query)
+        .unwrap()
+        .response
     else {
         panic!()
     };
@@ -331,11 +333,11 @@ fn override_is_cleared_only_if_override_and_slot_are_unchanged() {
             5,
             &[(1, 3, 78), (9, 3, 77), (3, 3, 77)]
         )),
-        Ok(IndexDone::Done)
+        Ok(IndexSuccess::Done)
     );
     assert_eq!(
         send(clear_overrides_command(4, &[(1, 4, 78)])),
-        Ok(IndexDone::Done)
+        Ok(IndexSuccess::Done)
     );
     assert!(
         matches!(
@@ -349,11 +351,11 @@ fn override_is_cleared_only_if_override_and_slot_are_unchanged() {
     let mut send = |command| replica.run(id(0, 0), command);
     assert_eq!(
         send(clear_overrides_command(5, &[(1, 3, 77), (2, 4, 78)])),
-        Ok(IndexDone::Done)
+        Ok(IndexSuccess::Done)
     );
     assert_eq!(
         send(clear_overrides_command(5, &[(1, 3, 77)])),
-        Ok(IndexDone::Done),
+        Ok(IndexSuccess::Done),
         "the command should be idempotent"
     );
     assert_eq!(
@@ -371,7 +373,7 @@ fn override_is_cleared_only_if_override_and_slot_are_unchanged() {
 }
 
 #[test]
-fn override_is_relocated_unless_it_changed_meanwhile() {
+fn override_is_pointed_at_new_disk_unless_it_changed_meanwhile() {
     let mut replica = replica_with_overrides();
     replica.fence(Fence::DisksClosed(vec![DiskId(60)]));
     let relocate_command = |shards: &[(u64, usize, u32, u32)]| {
@@ -401,12 +403,12 @@ fn override_is_relocated_unless_it_changed_meanwhile() {
     ]);
     assert_eq!(
         replica.run(id(0, 0), ineffective_command),
-        Ok(IndexDone::Done)
+        Ok(IndexSuccess::Done)
     );
     for _ in 0..2 {
         assert_eq!(
             replica.run(id(0, 0), relocate_command(&[(1, 3, 77, 50)])),
-            Ok(IndexDone::Done),
+            Ok(IndexSuccess::Done),
             "the command should be idempotent"
         );
     }
@@ -414,15 +416,17 @@ fn override_is_relocated_unless_it_changed_meanwhile() {
         after: None,
         limit: 9,
     };
-    let IndexResponse::Stripes(rows) = query_index(&replica.table, 1, &query).unwrap().response
+    let IndexResponse::Stripes(rows) = query_object_group(&replica.table, 1, &query)
+        .unwrap()
+        .response
     else {
         panic!()
     };
-    let disks: Vec<Vec<u32>> = rows
+    let override_disks_per_stripe: Vec<Vec<u32>> = rows
         .iter()
         .map(|row| row.overrides.iter().map(|entry| entry.disk.0).collect())
         .collect();
-    assert_eq!(disks, [[50, 78], [77, 78]]);
+    assert_eq!(override_disks_per_stripe, [[50, 78], [77, 78]]);
 }
 
 #[test]

@@ -1,15 +1,15 @@
 //! Tests of the queue of object versions that await S3 bucket replication.
 
-use super::splits::{find_key_names, split, trim_until_done};
+use super::splits::{find_key_names, remove_rows_of_other_group, split};
 use super::{BUCKET, GROUP, Replica, etag, id, key, manifest, stripes};
 use tenfour_metadata_client::api::Envelope;
 use tenfour_metadata_client::api::index::replication::{
-    Attempt, BacklogView, Filter, QueueChange, ReplicationStatus, Scan, Task, TaskChange,
-    TaskState, TaskView,
+    Attempt, BacklogView, ExistingVersionScan, Filter, QueueChange, ReplicationStatus, Task,
+    TaskChange, TaskState, TaskView,
 };
 use tenfour_metadata_client::api::index::{
-    AttributeChange, DeleteConditions, Fence, IndexCommand, IndexDone, IndexQuery, IndexRejection,
-    IndexReply, IndexResponse, NewVersion, Precondition,
+    AttributeChange, DeleteConditions, Fence, IndexCommand, IndexQuery, IndexRejection, IndexReply,
+    IndexResponse, IndexSuccess, NewVersion, Precondition,
 };
 use tenfour_types::limits::KEY_SLOTS;
 use tenfour_types::{Body, CommandId, ConfigVersion, LeaseId, VersionId, VersionRef, Versioning};
@@ -18,7 +18,7 @@ use ReplicationStatus::{Completed, Failed, Pending};
 
 /// Returns an unused command id. The `manifest` helper uses the id's sequence number as the
 /// modification time, so later versions are newer.
-fn next_id(replica: &Replica) -> CommandId {
+fn next_command_id(replica: &Replica) -> CommandId {
     id(1, replica.applied_index)
 }
 
@@ -31,7 +31,7 @@ fn new_version() -> NewVersion {
 }
 
 fn put(replica: &mut Replica, name: &str, status: Option<ReplicationStatus>) -> VersionId {
-    let id = next_id(replica);
+    let id = next_command_id(replica);
     let (stripes, extents) = stripes(id, 10);
     let mut manifest = manifest(id, 10, etag(1), Body::Extents(extents));
     if let Some(status) = status {
@@ -46,25 +46,30 @@ fn put(replica: &mut Replica, name: &str, status: Option<ReplicationStatus>) -> 
         new_version: new_version(),
     };
     match replica.run(id, command) {
-        Ok(IndexDone::Version(version)) => version,
+        Ok(IndexSuccess::Version(version)) => version,
         other => panic!("{other:?}"),
     }
 }
 
-fn delete(replica: &mut Replica, name: &str, version: VersionId, is_expiry: bool) -> IndexReply {
+fn delete(
+    replica: &mut Replica,
+    name: &str,
+    version: VersionId,
+    is_lifecycle_expiry: bool,
+) -> IndexReply {
     let command = IndexCommand::DeleteVersion {
         bucket: BUCKET,
         key: key(name),
         version: Some(VersionRef::Id(version)),
         conditions: DeleteConditions {
-            is_noncurrent: is_expiry,
+            is_noncurrent: is_lifecycle_expiry,
             ..DeleteConditions::default()
         },
-        marker: new_version(),
+        marker_params: new_version(),
         deleted_ms: 0,
         bypass_governance: false,
     };
-    replica.run(next_id(replica), command)
+    replica.run(next_command_id(replica), command)
 }
 
 fn set_legal_hold(replica: &mut Replica, name: &str) {
@@ -75,7 +80,7 @@ fn set_legal_hold(replica: &mut Replica, name: &str) {
         change: AttributeChange::LegalHold(true),
         notification: None,
     };
-    replica.run(next_id(replica), command).unwrap();
+    replica.run(next_command_id(replica), command).unwrap();
 }
 
 fn change_queue(replica: &mut Replica, change: QueueChange) -> IndexReply {
@@ -95,16 +100,16 @@ fn change_task(replica: &mut Replica, task: &Task, change: TaskChange) -> IndexR
     change_queue(replica, change)
 }
 
-fn complete(replica: &mut Replica, task: &Task, replica_id: &str) {
+fn complete_task(replica: &mut Replica, task: &Task, remote_version_id: &str) {
     let change = TaskChange::Complete {
         revision: task.revision,
-        replica_id: Some(replica_id.to_owned()),
+        replica_id: Some(remote_version_id.to_owned()),
         now_ms: 1000,
     };
     change_task(replica, task, change).unwrap();
 }
 
-fn tasks(replica: &Replica, state: TaskState) -> Vec<TaskView> {
+fn list_tasks(replica: &Replica, state: TaskState) -> Vec<TaskView> {
     let (mut views, mut after) = (Vec::new(), None);
     loop {
         let bucket = BUCKET;
@@ -125,7 +130,7 @@ fn tasks(replica: &Replica, state: TaskState) -> Vec<TaskView> {
 }
 
 fn pending_tasks(replica: &Replica) -> Vec<Task> {
-    let views = tasks(replica, TaskState::Pending);
+    let views = list_tasks(replica, TaskState::Pending);
     views.into_iter().map(|view| view.task).collect()
 }
 
@@ -142,7 +147,7 @@ fn pending_and_failed_counts(replica: &Replica) -> (u64, u64) {
     (backlog.pending.versions, backlog.failed.versions)
 }
 
-fn status(replica: &Replica, name: &str) -> Option<ReplicationStatus> {
+fn replication_status(replica: &Replica, name: &str) -> Option<ReplicationStatus> {
     let query = IndexQuery::Version {
         bucket: BUCKET,
         key: key(name),
@@ -157,7 +162,7 @@ fn status(replica: &Replica, name: &str) -> Option<ReplicationStatus> {
 }
 
 #[test]
-fn versions_without_a_pending_status_leave_no_rows() {
+fn versions_that_are_not_pending_create_no_replication_backlog() {
     let mut replica = Replica::new();
     put(&mut replica, "plain", None);
     put(&mut replica, "copy", Some(ReplicationStatus::Replica));
@@ -167,28 +172,34 @@ fn versions_without_a_pending_status_leave_no_rows() {
 }
 
 #[test]
-fn change_during_a_transfer_keeps_the_version_pending() {
+fn attribute_change_during_replication_keeps_the_version_pending() {
     let mut replica = Replica::new();
     put(&mut replica, "a", Some(Pending));
     let first_task = pending_tasks(&replica).remove(0);
     set_legal_hold(&mut replica, "a");
-    complete(&mut replica, &first_task, "remote-1");
-    assert_eq!(status(&replica, "a"), Some(Pending));
+    complete_task(&mut replica, &first_task, "remote-1");
+    assert_eq!(replication_status(&replica, "a"), Some(Pending));
     assert_eq!(
         backlog(&replica).unwrap().oldest_pending_ms,
         Some(first_task.since_ms)
     );
 
-    let view = tasks(&replica, TaskState::Pending).remove(0);
+    let view = list_tasks(&replica, TaskState::Pending).remove(0);
     assert_eq!(view.replica_id.as_deref(), Some("remote-1"));
-    complete(&mut replica, &view.task, "remote-1");
+    complete_task(&mut replica, &view.task, "remote-1");
     assert_eq!(
-        (status(&replica, "a"), pending_and_failed_counts(&replica)),
+        (
+            replication_status(&replica, "a"),
+            pending_and_failed_counts(&replica)
+        ),
         (Some(Completed), (0, 0))
     );
     set_legal_hold(&mut replica, "a");
     assert_eq!(
-        (status(&replica, "a"), pending_and_failed_counts(&replica)),
+        (
+            replication_status(&replica, "a"),
+            pending_and_failed_counts(&replica)
+        ),
         (Some(Pending), (1, 0))
     );
 }
@@ -206,16 +217,22 @@ fn failed_version_is_counted_until_it_is_retried_or_deleted() {
         change_task(&mut replica, &task, failure.clone()).unwrap();
     }
     assert_eq!(
-        (status(&replica, "a"), pending_and_failed_counts(&replica)),
+        (
+            replication_status(&replica, "a"),
+            pending_and_failed_counts(&replica)
+        ),
         (Some(Failed), (0, 1))
     );
     assert_eq!(
-        tasks(&replica, TaskState::Failed)[0].task.error,
+        list_tasks(&replica, TaskState::Failed)[0].task.error,
         "too large"
     );
     change_task(&mut replica, &task, TaskChange::Retry).unwrap();
     assert_eq!(
-        (status(&replica, "a"), pending_and_failed_counts(&replica)),
+        (
+            replication_status(&replica, "a"),
+            pending_and_failed_counts(&replica)
+        ),
         (Some(Pending), (1, 0))
     );
     delete(&mut replica, "a", version, false).unwrap();
@@ -226,25 +243,25 @@ fn failed_version_is_counted_until_it_is_retried_or_deleted() {
 }
 
 #[test]
-fn task_names_the_newest_replica_of_a_newer_version() {
+fn task_includes_remote_id_of_newest_replicated_version_if_that_is_newer() {
     let mut replica = Replica::new();
     for _ in 0..3 {
         put(&mut replica, "a", Some(Pending));
     }
-    let first_tasks = pending_tasks(&replica);
-    for (task, replica_id) in first_tasks.iter().zip(["oldest", "middle", "newest"]) {
+    let initial_tasks = pending_tasks(&replica);
+    for (task, remote_version_id) in initial_tasks.iter().zip(["oldest", "middle", "newest"]) {
         // The second completion carries a stale task revision, so it queues the version again.
         for _ in 0..2 {
-            complete(&mut replica, task, replica_id);
+            complete_task(&mut replica, task, remote_version_id);
         }
     }
-    let views = tasks(&replica, TaskState::Pending);
-    let ids: Vec<_> = views
+    let views = list_tasks(&replica, TaskState::Pending);
+    let own_and_newer_remote_ids: Vec<_> = views
         .iter()
         .map(|view| (view.replica_id.as_deref(), view.newer_replica_id.as_deref()))
         .collect();
     assert_eq!(
-        ids,
+        own_and_newer_remote_ids,
         [
             (Some("oldest"), Some("newest")),
             (Some("middle"), Some("newest")),
@@ -254,13 +271,16 @@ fn task_names_the_newest_replica_of_a_newer_version() {
 }
 
 #[test]
-fn task_is_cancelled_only_in_its_current_revision() {
+fn cancel_is_ignored_if_task_revision_is_stale() {
     let mut replica = Replica::new();
     put(&mut replica, "a", Some(Pending));
     let cancel = |replica: &mut Replica, task: &Task| {
         let revision = task.revision;
         change_task(replica, task, TaskChange::Cancel { revision }).unwrap();
-        (status(replica, "a"), pending_and_failed_counts(replica))
+        (
+            replication_status(replica, "a"),
+            pending_and_failed_counts(replica),
+        )
     };
     let outdated_task = pending_tasks(&replica).remove(0);
     set_legal_hold(&mut replica, "a");
@@ -295,7 +315,7 @@ fn only_one_of_two_gateways_claims_a_task() {
 }
 
 #[test]
-fn lifecycle_rules_wait_for_replication() {
+fn lifecycle_expiry_is_rejected_while_replication_is_pending() {
     let mut replica = Replica::new();
     let old_version = put(&mut replica, "a", Some(Pending));
     put(&mut replica, "a", Some(Pending));
@@ -305,12 +325,12 @@ fn lifecycle_rules_wait_for_replication() {
         Some(IndexRejection::PreconditionFailed)
     );
     let task = pending_tasks(&replica).remove(0);
-    complete(&mut replica, &task, "remote-1");
+    complete_task(&mut replica, &task, "remote-1");
     assert_eq!(expire(&mut replica), None);
 }
 
 #[test]
-fn scan_queues_selected_versions_oldest_first_within_a_key() {
+fn scan_queues_matching_versions_and_lists_a_keys_oldest_first() {
     let mut replica = Replica::new();
     for number in 0..600 {
         put(&mut replica, &format!("in/{number:03}"), None);
@@ -325,7 +345,7 @@ fn scan_queues_selected_versions_oldest_first_within_a_key() {
         ..Filter::default()
     };
     let scan = QueueChange::Scan {
-        scan: Scan {
+        scan: ExistingVersionScan {
             id: 7,
             filters: vec![filter],
             includes_replicas: false,
@@ -341,7 +361,7 @@ fn scan_queues_selected_versions_oldest_first_within_a_key() {
     // The newer version was queued first, but the older one is listed first.
     let first_task = pending_tasks(&replica).remove(0);
     assert_eq!(first_task.version, older_version);
-    complete(&mut replica, &first_task, "remote-1");
+    complete_task(&mut replica, &first_task, "remote-1");
     assert_eq!(pending_tasks(&replica)[0].version, newer_version);
 }
 
@@ -356,7 +376,7 @@ fn replica_in_a_replicated_bucket_is_queued_by_a_change_or_a_resync() {
             includes_existing: true,
             ..Filter::default()
         };
-        let scan = Scan {
+        let scan = ExistingVersionScan {
             id,
             filters: vec![filter],
             includes_replicas,
@@ -366,20 +386,20 @@ fn replica_in_a_replicated_bucket_is_queued_by_a_change_or_a_resync() {
     };
     assert_eq!(run_scan(&mut replica, 1, false), (0, 0));
     set_legal_hold(&mut replica, "changed");
-    assert_eq!(status(&replica, "changed"), Some(Pending));
+    assert_eq!(replication_status(&replica, "changed"), Some(Pending));
     assert_eq!(run_scan(&mut replica, 2, true), (2, 0));
 }
 
 #[test]
-fn queue_is_discarded_only_under_the_current_configuration() {
+fn discarding_the_queue_is_rejected_if_config_version_is_stale() {
     let mut replica = Replica::new();
     put(&mut replica, "a", Some(Pending));
     replica.fence(Fence::Config(ConfigVersion(2)));
-    let mut discard = |config| {
+    let mut discard = |config_version| {
         let (bucket, change) = (BUCKET, QueueChange::Discard);
         replica.apply(&Envelope {
             id: id(0, 0),
-            config: ConfigVersion(config),
+            config: ConfigVersion(config_version),
             command: IndexCommand::ChangeReplicationQueue { bucket, change },
         })
     };
@@ -388,33 +408,38 @@ fn queue_is_discarded_only_under_the_current_configuration() {
         Err(IndexRejection::StaleConfig { .. })
     ));
     discard(2).unwrap();
-    assert_eq!((status(&replica, "a"), backlog(&replica)), (None, None));
+    assert_eq!(
+        (replication_status(&replica, "a"), backlog(&replica)),
+        (None, None)
+    );
 }
 
 #[test]
 fn split_leaves_each_task_in_the_group_of_its_key() {
     let mut parent = Replica::new();
-    parent.fence(Fence::Slots(vec![GROUP; usize::from(KEY_SLOTS)]));
+    parent.fence(Fence::KeySlotOwners(vec![GROUP; usize::from(KEY_SLOTS)]));
     parent
-        .run(id(0, 0), IndexCommand::IndexStripes { limit: 9 })
+        .run(id(0, 0), IndexCommand::BuildStripeIndex { limit: 9 })
         .unwrap();
     parent.count_usage(u32::MAX);
     let (parent_keys, child_keys) = (find_key_names(5, false), find_key_names(7, true));
     for name in parent_keys.iter().chain(&child_keys) {
         put(&mut parent, name, Some(Pending));
     }
-    let marker_command = IndexCommand::AddReplicatedMarker {
+    let add_delete_marker_command = IndexCommand::AddReplicatedMarker {
         bucket: BUCKET,
         key: key(&child_keys[0]),
         conditions: DeleteConditions::default(),
         marker: new_version(),
         deleted_ms: 900,
     };
-    parent.run(next_id(&parent), marker_command).unwrap();
+    parent
+        .run(next_command_id(&parent), add_delete_marker_command)
+        .unwrap();
     let mut child = split(&mut parent, |_| {});
     for (replica, task_count) in [(&mut parent, 5), (&mut child, 8)] {
         assert_eq!(pending_tasks(replica).len(), task_count);
-        trim_until_done(replica);
+        remove_rows_of_other_group(replica);
         assert_eq!(pending_tasks(replica).len(), task_count);
         assert_eq!(pending_and_failed_counts(replica), (task_count as u64, 0));
     }

@@ -31,9 +31,9 @@ fn put(replica: &mut Replica, sequence: u64) {
     replica.run(id(1, sequence), command).unwrap();
 }
 
-fn backfill(replica: &mut Replica, limit: u32) {
+fn backfill_stripe_index(replica: &mut Replica, limit: u32) {
     replica
-        .run(id(0, 0), IndexCommand::IndexStripes { limit })
+        .run(id(0, 0), IndexCommand::BuildStripeIndex { limit })
         .unwrap();
     assert!(is_stripe_index_consistent(&replica.table).unwrap());
 }
@@ -57,12 +57,14 @@ fn matching_stripes(
 ) -> Option<Vec<StripeId>> {
     let (mut stripe_ids, mut cursor) = (Vec::new(), None);
     loop {
-        let query = IndexQuery::StripesAt {
+        let query = IndexQuery::StripesMatching {
             selectors: selectors.to_vec(),
             after: cursor,
             limit,
         };
-        let IndexResponse::StripesAt(page) = query_index(table, 1, &query).unwrap().response else {
+        let IndexResponse::StripesMatching(page) =
+            query_object_group(table, 1, &query).unwrap().response
+        else {
             panic!()
         };
         let page: StripePage<StripeRow> = page?;
@@ -75,17 +77,17 @@ fn matching_stripes(
 }
 
 #[test]
-fn index_is_backfilled_during_concurrent_changes() {
+fn stripe_index_is_backfilled_during_concurrent_changes() {
     let mut replica = Replica::new();
     (1..=40).for_each(|sequence| put(&mut replica, sequence));
     let selectors = [
         StripeSelector::Group(PlacementGroupId(3)),
-        StripeSelector::OverrideOn(DiskId(1)),
-        StripeSelector::OverrideFrom(PlacementGroupId(10), shard(10)),
+        StripeSelector::OverridesToDisk(DiskId(1)),
+        StripeSelector::OverridesOfSlot(PlacementGroupId(10), shard(10)),
     ];
     assert_eq!(matching_stripes(&replica.table, &selectors, 9), None);
     for sequence in 41..=80 {
-        backfill(&mut replica, 2);
+        backfill_stripe_index(&mut replica, 2);
         put(&mut replica, sequence);
         // Delete objects whose stripe rows lie both before and after the backfill cursor.
         for key_number in [sequence - 40, 100 - sequence] {
@@ -119,28 +121,28 @@ fn index_is_backfilled_during_concurrent_changes() {
             .publish_watermark(1, 0, replica.applied_index)
             .unwrap();
     }
-    backfill(&mut replica, 99);
+    backfill_stripe_index(&mut replica, 99);
     replica.release_all();
     let rows = stripe_rows(&replica);
     assert!(rows.len() > 9 && rows.iter().any(|row| !row.overrides.is_empty()));
     let matches_selector = |row: &StripeRow, selector: &StripeSelector| match *selector {
         StripeSelector::Group(group) => row.group == group,
-        StripeSelector::OverrideFrom(group, index) => {
+        StripeSelector::OverridesOfSlot(group, index) => {
             row.group == group && row.override_for(index).is_some()
         }
-        StripeSelector::OverrideOn(disk) => row
+        StripeSelector::OverridesToDisk(disk) => row
             .overrides
             .iter()
             .any(|shard_override| shard_override.disk == disk),
     };
     let groups = (0..PLACEMENT_GROUP_COUNT as u32).map(PlacementGroupId);
     let slot_selectors = groups.clone().flat_map(|group| {
-        (0..14).map(move |index| StripeSelector::OverrideFrom(group, shard(index)))
+        (0..14).map(move |index| StripeSelector::OverridesOfSlot(group, shard(index)))
     });
     let all_selectors: Vec<StripeSelector> = groups
         .map(StripeSelector::Group)
         .chain(slot_selectors)
-        .chain((0..3).map(DiskId).map(StripeSelector::OverrideOn))
+        .chain((0..3).map(DiskId).map(StripeSelector::OverridesToDisk))
         .collect();
     for selectors in all_selectors
         .chunks(7)
@@ -169,7 +171,7 @@ fn index_is_backfilled_during_concurrent_changes() {
 #[test]
 fn stripe_id_query_returns_ids_in_range_for_given_placement_groups() {
     let mut replica = Replica::new();
-    backfill(&mut replica, 9);
+    backfill_stripe_index(&mut replica, 9);
     (1..=200).for_each(|sequence| put(&mut replica, sequence));
     let rows = stripe_rows(&replica);
     let groups = vec![
@@ -230,7 +232,7 @@ impl Table for CountingTable<'_> {
 #[test]
 fn selector_query_reads_only_matching_rows() {
     let mut replica = Replica::new();
-    backfill(&mut replica, 9);
+    backfill_stripe_index(&mut replica, 9);
     (1..=8000).for_each(|sequence| put(&mut replica, sequence));
     let measure_query = |selectors: &[StripeSelector]| {
         let (row_count, seek_count) = (Cell::default(), Cell::default());
@@ -260,7 +262,7 @@ fn selector_query_reads_only_matching_rows() {
     // Here there are none.
     let slot_selectors: BTreeSet<StripeSelector> = (100..700)
         .map(|group| {
-            StripeSelector::OverrideFrom(PlacementGroupId(group), shard(group as usize % 14))
+            StripeSelector::OverridesOfSlot(PlacementGroupId(group), shard(group as usize % 14))
         })
         .collect();
     let (stripe_count, row_count, seek_count) =

@@ -38,7 +38,7 @@ fn settings(group_0: &GroupZero, bucket: BucketId) -> BucketSettings {
     .clone()
 }
 
-fn document(name: &str, text: Option<&str>) -> BucketChange {
+fn document_change(name: &str, text: Option<&str>) -> BucketChange {
     BucketChange::Document {
         name: name.to_owned(),
         text: text.map(str::to_owned),
@@ -46,22 +46,26 @@ fn document(name: &str, text: Option<&str>) -> BucketChange {
 }
 
 #[test]
-fn object_lock_and_its_versioning_cannot_be_disabled() {
+fn object_lock_requires_versioning_and_neither_can_then_be_disabled() {
     let mut group_0 = GroupZero::new();
-    let locked_settings = |versioning| BucketSettings {
+    let settings_with_object_lock = |versioning| BucketSettings {
         versioning,
         object_lock: Some(ObjectLock::default()),
         ..BucketSettings::default()
     };
     for versioning in [Versioning::Off, Versioning::Suspended] {
         assert_eq!(
-            create_bucket(&mut group_0, "vault", locked_settings(versioning)),
+            create_bucket(&mut group_0, "vault", settings_with_object_lock(versioning)),
             Err(ClusterRejection::VersioningOff)
         );
     }
-    let locked_bucket = create_bucket(&mut group_0, "vault", locked_settings(Versioning::Enabled))
-        .unwrap()
-        .id;
+    let locked_bucket = create_bucket(
+        &mut group_0,
+        "vault",
+        settings_with_object_lock(Versioning::Enabled),
+    )
+    .unwrap()
+    .id;
     let one_year_default_retention = DefaultRetention {
         mode: RetentionMode::Compliance,
         count: 1,
@@ -94,7 +98,7 @@ fn object_lock_and_its_versioning_cannot_be_disabled() {
     );
     assert_eq!(
         settings(&group_0, locked_bucket),
-        locked_settings(Versioning::Enabled),
+        settings_with_object_lock(Versioning::Enabled),
         "only the default retention should be removed"
     );
 
@@ -147,23 +151,33 @@ fn only_actual_changes_advance_the_config_version() {
         .unwrap()
         .id;
     let config_version = |group_0: &GroupZero| cluster_config(&group_0.table).unwrap().version;
-    let old_version = config_version(&group_0);
-    change_bucket(&mut group_0, bucket, document("cors", Some("<all/>"))).unwrap();
-    let new_version = config_version(&group_0);
-    assert!(new_version > old_version);
-    change_bucket(&mut group_0, bucket, document("cors", Some("<all/>"))).unwrap();
-    change_bucket(&mut group_0, bucket, document("lifecycle", None)).unwrap();
-    assert_eq!(config_version(&group_0), new_version);
-    group_0.apply_fences(GROUP, &mut replica);
+    let old_config_version = config_version(&group_0);
+    change_bucket(
+        &mut group_0,
+        bucket,
+        document_change("cors", Some("<all/>")),
+    )
+    .unwrap();
+    let new_config_version = config_version(&group_0);
+    assert!(new_config_version > old_config_version);
+    change_bucket(
+        &mut group_0,
+        bucket,
+        document_change("cors", Some("<all/>")),
+    )
+    .unwrap();
+    change_bucket(&mut group_0, bucket, document_change("lifecycle", None)).unwrap();
+    assert_eq!(config_version(&group_0), new_config_version);
+    group_0.deliver_pending_fences(GROUP, &mut replica);
     assert_eq!(
         crate::state::rows::GroupHead::load(&replica.table)
             .unwrap()
             .config,
-        new_version
+        new_config_version
     );
 
     assert_eq!(
-        change_bucket(&mut group_0, BucketId(99), document("cors", None)),
+        change_bucket(&mut group_0, BucketId(99), document_change("cors", None)),
         Err(ClusterRejection::NoSuchBucket)
     );
 }
@@ -212,14 +226,17 @@ fn duplicate_change_applies_once() {
         .id;
     let set_cors = ClusterCommand::ChangeBucket {
         bucket,
-        change: document("cors", Some("one")),
+        change: document_change("cors", Some("one")),
     };
-    let send = |group_0: &mut GroupZero, command: &ClusterCommand| {
+    let send_with_fixed_command_id = |group_0: &mut GroupZero, command: &ClusterCommand| {
         crate::state::apply_cluster(&mut group_0.table, Some(id(7, 7)), command).unwrap()
     };
-    let first_result = send(&mut group_0, &set_cors);
-    change_bucket(&mut group_0, bucket, document("cors", None)).unwrap();
-    assert_eq!(send(&mut group_0, &set_cors), first_result);
+    let first_result = send_with_fixed_command_id(&mut group_0, &set_cors);
+    change_bucket(&mut group_0, bucket, document_change("cors", None)).unwrap();
+    assert_eq!(
+        send_with_fixed_command_id(&mut group_0, &set_cors),
+        first_result
+    );
     assert!(
         settings(&group_0, bucket).documents.is_empty(),
         "a late duplicate should not restore the setting"
@@ -244,7 +261,7 @@ fn cluster_time_is_monotonic_and_reaches_other_groups() {
                 u64::from(expected_time_ms > previous_time_ms)
             )
         );
-        group_0.apply_fences(GROUP, &mut replica);
+        group_0.deliver_pending_fences(GROUP, &mut replica);
         assert_eq!(
             replica.query(&IndexQuery::Time),
             IndexResponse::Time(expected_time_ms)

@@ -10,7 +10,7 @@ use tenfour_metadata_client::api::index::{IndexRejection, RestripedCopy, SlotMov
 use tenfour_types::{DiskId, Level, Shape, ShardIndex};
 
 fn shorten_stripe(row: &mut StripeRow, data_shards: usize) {
-    row.digests[data_shards..10].fill(StripeRow::OMITTED);
+    row.digests[data_shards..10].fill(StripeRow::OMITTED_DIGEST);
 }
 
 /// Stores a one-stripe object, after applying `change` to its stripe row.
@@ -37,16 +37,16 @@ fn shape_counts(replica: &Replica) -> Option<[u64; 2]> {
 }
 
 #[test]
-fn rows_that_fit_no_shape_are_rejected() {
+fn stripe_row_with_invalid_shard_layout_is_rejected() {
     let mut replica = Replica::new();
     let replies = [
         put_with_row_change(&mut replica, 1, MIB + 1, |row| shorten_stripe(row, 1)),
         put_with_row_change(&mut replica, 2, 9, |row| shorten_stripe(row, 0)),
         put_with_row_change(&mut replica, 3, 9, |row| {
-            row.digests[4] = StripeRow::OMITTED;
+            row.digests[4] = StripeRow::OMITTED_DIGEST;
         }),
         put_with_row_change(&mut replica, 4, 9, |row| {
-            row.digests[13] = StripeRow::OMITTED;
+            row.digests[13] = StripeRow::OMITTED_DIGEST;
         }),
     ];
     assert!(
@@ -58,7 +58,7 @@ fn rows_that_fit_no_shape_are_rejected() {
 }
 
 #[test]
-fn late_commit_gets_no_override_for_an_omitted_shard() {
+fn commit_from_old_map_gets_no_override_for_an_omitted_shard() {
     let (mut replica, epoch) = (Replica::new(), Epoch(2));
     let moves = [0, 9].map(|index| SlotMove {
         group: PlacementGroupId(0),
@@ -78,16 +78,16 @@ fn late_commit_gets_no_override_for_an_omitted_shard() {
     }) else {
         panic!("unexpected response type")
     };
-    let indexes: Vec<usize> = rows[0]
+    let overridden_shard_indexes: Vec<usize> = rows[0]
         .overrides
         .iter()
         .map(|entry| entry.index.get())
         .collect();
-    assert_eq!(indexes, [0]);
+    assert_eq!(overridden_shard_indexes, [0]);
 }
 
 #[test]
-fn counts_stay_exact_while_rows_change_on_both_sides_of_the_cursor() {
+fn shape_counts_stay_exact_while_rows_change_during_backfill() {
     let mut replica = Replica::new();
     for sequence in 10..610 {
         put_with_row_change(&mut replica, sequence, 9, |_| {}).unwrap();
@@ -134,12 +134,12 @@ fn restriping_replaces_one_part_unless_the_object_has_changed() {
             complete_command(id(1, 4), "parts", upload, &parts),
         )
         .unwrap();
-    let object = replica.object("parts");
-    let mut restripe = |sequence, source, part, size| {
+    let object_before_restripe = replica.object("parts");
+    let mut restripe = |sequence, source_version, part, size| {
         let (mut stripes, extents) = stripes(id(1, sequence), size);
         stripes.iter_mut().for_each(|row| shorten_stripe(row, 8));
         let copy = RestripedCopy {
-            source,
+            source: source_version,
             part,
             extents,
             stripes,
@@ -175,26 +175,27 @@ fn restriping_replaces_one_part_unless_the_object_has_changed() {
     replica.release_all();
     assert_eq!(
         (shape_counts(&replica), replica.object("parts")),
-        (Some([1, 1]), object)
+        (Some([1, 1]), object_before_restripe)
     );
 }
 
 #[test]
-fn map_allows_shortened_stripes_only_from_level_4() {
-    let mut group_0 = GroupZero::at_level(Level(3));
+fn cluster_map_allows_shortened_stripes_only_from_feature_level_4() {
+    let mut group_0 = GroupZero::at_feature_level(Level(3));
     for node in 1..=3 {
         group_0.register(node, &[node]).unwrap();
     }
     group_0
         .run(ClusterCommand::BuildGroups { count: Some(8) })
         .unwrap();
-    let set_node_losses = |node_losses| ClusterCommand::SetNodeLosses { node_losses };
+    let set_tolerated_node_losses =
+        |node_losses| ClusterCommand::SetToleratedNodeLosses { node_losses };
     let data_shard_range = |group_0: &GroupZero| {
-        let shapes = cluster_map(&group_0.table).unwrap().shapes();
+        let shapes = cluster_map(&group_0.table).unwrap().allowed_shapes();
         shapes.start().data_shards()..=shapes.end().data_shards()
     };
     assert_eq!(
-        group_0.run(set_node_losses(1)),
+        group_0.run(set_tolerated_node_losses(1)),
         Err(ClusterRejection::InvalidNodeLosses)
     );
     assert_eq!(data_shard_range(&group_0), 10..=10);
@@ -204,10 +205,10 @@ fn map_allows_shortened_stripes_only_from_level_4() {
     assert_eq!(data_shard_range(&group_0), 1..=8);
     for invalid_node_losses in [0, 3] {
         assert_eq!(
-            group_0.run(set_node_losses(invalid_node_losses)),
+            group_0.run(set_tolerated_node_losses(invalid_node_losses)),
             Err(ClusterRejection::InvalidNodeLosses)
         );
     }
-    group_0.run(set_node_losses(2)).unwrap();
+    group_0.run(set_tolerated_node_losses(2)).unwrap();
     assert_eq!(data_shard_range(&group_0), 1..=2);
 }

@@ -6,8 +6,8 @@ use super::{
     key, manifest, part_command, put_command, stripe,
 };
 use crate::state::{
-    is_moving_usage_counted, is_stripe_index_consistent, is_trimmed, is_usage_consistent,
-    split_log_index, split_off,
+    convert_to_child_tables, is_moving_usage_counted, is_stripe_index_consistent, is_trimmed,
+    is_usage_consistent, split_log_index,
 };
 use crate::table::Space;
 use std::collections::BTreeMap;
@@ -22,7 +22,7 @@ use tenfour_types::{
 
 const CHILD: MetaGroupId = MetaGroupId(2);
 
-fn child_slots() -> Vec<u16> {
+fn child_key_slots() -> Vec<u16> {
     (0..KEY_SLOTS).skip(1).step_by(2).collect()
 }
 
@@ -86,15 +86,15 @@ pub(super) fn split(parent: &mut Replica, concurrent_writes: impl FnOnce(&mut Re
     parent.fence(Fence::SplitStarted {
         parent: GROUP,
         child: CHILD,
-        slots: child_slots(),
+        moving_key_slots: child_key_slots(),
     });
     parent
-        .run(id(0, 0), IndexCommand::CountLeavingUsage { limit: 3 })
+        .run(id(0, 0), IndexCommand::CountUsageMovingToChild { limit: 3 })
         .unwrap();
     concurrent_writes(parent);
     while !is_moving_usage_counted(&parent.table, CHILD).unwrap() {
         parent
-            .run(id(0, 0), IndexCommand::CountLeavingUsage { limit: 3 })
+            .run(id(0, 0), IndexCommand::CountUsageMovingToChild { limit: 3 })
             .unwrap();
     }
     assert_eq!(split_log_index(&parent.table, CHILD).unwrap(), None);
@@ -104,7 +104,7 @@ pub(super) fn split(parent: &mut Replica, concurrent_writes: impl FnOnce(&mut Re
     parent.fence(Fence::Split {
         parent: GROUP,
         child: CHILD,
-        slots: slot_owners,
+        key_slot_owners: slot_owners,
         config_version: ConfigVersion(0),
     });
     assert_eq!(
@@ -115,15 +115,15 @@ pub(super) fn split(parent: &mut Replica, concurrent_writes: impl FnOnce(&mut Re
         table: parent.table.clone(),
         applied_index: parent.applied_index,
         last_fence_number: parent.last_fence_number,
-        changes: Vec::new(),
+        changes_per_command: Vec::new(),
     };
     for _ in 0..2 {
-        split_off(&mut child.table, CHILD).unwrap();
+        convert_to_child_tables(&mut child.table, CHILD).unwrap();
     }
     child
 }
 
-pub(super) fn trim_until_done(replica: &mut Replica) {
+pub(super) fn remove_rows_of_other_group(replica: &mut Replica) {
     for _ in 0..1000 {
         if is_trimmed(&replica.table, ConfigVersion(0)).unwrap() {
             return;
@@ -133,15 +133,17 @@ pub(super) fn trim_until_done(replica: &mut Replica) {
             .unwrap();
         assert_consistent(replica);
     }
-    panic!("the rows that belong to the other group were not all removed after 1,000 `Trim` commands");
+    panic!(
+        "the rows that belong to the other group were not all removed after 1,000 `Trim` commands"
+    );
 }
 
 #[test]
 fn split_partitions_keys_without_loss_or_duplicates() {
     let mut parent = Replica::new();
-    parent.fence(Fence::Slots(vec![GROUP; usize::from(KEY_SLOTS)]));
+    parent.fence(Fence::KeySlotOwners(vec![GROUP; usize::from(KEY_SLOTS)]));
     parent
-        .run(id(0, 0), IndexCommand::IndexStripes { limit: 9 })
+        .run(id(0, 0), IndexCommand::BuildStripeIndex { limit: 9 })
         .unwrap();
     parent.count_usage(u32::MAX);
     let (parent_keys, child_keys) = (find_key_names(9, false), find_key_names(9, true));
@@ -221,7 +223,7 @@ fn split_partitions_keys_without_loss_or_duplicates() {
         table: parent.table.clone(),
         applied_index: parent.applied_index,
         last_fence_number: parent.last_fence_number,
-        changes: Vec::new(),
+        changes_per_command: Vec::new(),
     };
     unsplit_replica.release_all();
     let expected_live_bytes = total_live_bytes(&[&unsplit_replica]);
@@ -238,8 +240,8 @@ fn split_partitions_keys_without_loss_or_duplicates() {
             (parent_keys.clone(), child_keys.clone())
         );
         assert_eq!(child.object(&child_keys[3]), Some((concurrent_put_id, 9)));
-        trim_until_done(&mut parent);
-        trim_until_done(&mut child);
+        remove_rows_of_other_group(&mut parent);
+        remove_rows_of_other_group(&mut child);
     }
     for replica in [&mut parent, &mut child] {
         replica.release_all();
@@ -286,7 +288,7 @@ fn split_partitions_keys_without_loss_or_duplicates() {
 }
 
 #[test]
-fn replies_survive_split_and_child_accepts_new_commands() {
+fn recorded_replies_survive_split_and_child_accepts_new_commands() {
     let mut parent = Replica::new();
     parent.count_usage(u32::MAX);
     let name = &find_key_names(1, true)[0];
@@ -305,9 +307,9 @@ fn replies_survive_split_and_child_accepts_new_commands() {
         Some(7),
         "a read that started in the parent should be able to continue"
     );
-    let stripes = vec![stripe(put_id, 0, 7).0.id];
+    let stripe_ids = vec![stripe(put_id, 0, 7).0.id];
     let query_stripe_states = |replica: &Replica| match replica.query(&IndexQuery::StripeStates {
-        stripes: stripes.clone(),
+        stripes: stripe_ids.clone(),
     }) {
         IndexResponse::StripeStates(states) => states,
         other => panic!("{other:?}"),
@@ -317,7 +319,7 @@ fn replies_survive_split_and_child_accepts_new_commands() {
         [StripeState::Referenced { .. }]
     ));
     for replica in [&mut parent, &mut child] {
-        trim_until_done(replica);
+        remove_rows_of_other_group(replica);
         replica.release_all();
         replica.publish_watermark(1, 3, 0).unwrap();
         assert_eq!(query_stripe_states(replica), [StripeState::Garbage]);
@@ -391,16 +393,16 @@ fn both_groups_recount_if_usage_of_moved_keys_is_unknown() {
     parent.fence(Fence::Split {
         parent: GROUP,
         child: CHILD,
-        slots: slot_owners,
+        key_slot_owners: slot_owners,
         config_version: ConfigVersion(7),
     });
     let mut child = Replica {
         table: parent.table.clone(),
         applied_index: parent.applied_index,
         last_fence_number: parent.last_fence_number,
-        changes: Vec::new(),
+        changes_per_command: Vec::new(),
     };
-    split_off(&mut child.table, CHILD).unwrap();
+    convert_to_child_tables(&mut child.table, CHILD).unwrap();
     assert_eq!(parent.usage(), None);
     for (replica, objects) in [(&mut parent, 2), (&mut child, 3)] {
         replica.count_usage(u32::MAX);

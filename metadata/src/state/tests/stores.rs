@@ -13,10 +13,14 @@ fn apply_workload(store: &impl Store) -> Vec<IndexReply> {
         let changes = store.read(|table| {
             let mut overlay = Overlay::new(table);
             if log_index == 1 {
-                init_index(&mut overlay, GROUP)?;
+                init_object_group_tables(&mut overlay, GROUP)?;
             }
             for command in &commands {
-                replies.push(apply_index(&mut overlay, log_index, command)?);
+                replies.push(apply_object_group_command(
+                    &mut overlay,
+                    log_index,
+                    command,
+                )?);
             }
             Ok(overlay.into_changes())
         });
@@ -104,7 +108,7 @@ fn stores_produce_identical_replies_and_interchangeable_snapshots() {
 
     let expected_digest = memory_store.read(|table| digest(table)).unwrap();
     for (name, store) in [
-        ("memory", &MemoryStore::new() as &dyn SnapshotTarget),
+        ("memory", &MemoryStore::new() as &dyn DynStore),
         ("fjall", &fjall_store),
         ("sled", &sled),
     ] {
@@ -128,12 +132,12 @@ fn stores_produce_identical_replies_and_interchangeable_snapshots() {
 }
 
 /// A dyn-compatible subset of `Store`, so that the test can loop over different store types.
-trait SnapshotTarget {
+trait DynStore {
     fn install_snapshot(&self, snapshot: &mut &[u8]) -> [u8; 16];
     fn digest(&self) -> [u8; 16];
 }
 
-impl<S: Store> SnapshotTarget for S {
+impl<S: Store> DynStore for S {
     fn install_snapshot(&self, snapshot: &mut &[u8]) -> [u8; 16] {
         self.install(snapshot).unwrap().digest
     }

@@ -10,7 +10,7 @@ use tenfour_metadata_client::api::cluster::{
     BucketChange, ClusterCommand, ClusterRejection, ClusterSuccess, Identities, IdentityChange,
     Quota, User,
 };
-use tenfour_metadata_client::api::index::{IndexDone, IndexRejection, QuotaShare};
+use tenfour_metadata_client::api::index::{IndexRejection, IndexSuccess, QuotaShare};
 use tenfour_types::{Attributes, BucketName, VersionRef, Versioning};
 
 fn set_quota_share(replica: &mut Replica, objects: Option<u64>, bytes: Option<u64>) {
@@ -25,8 +25,11 @@ fn set_quota_share(replica: &mut Replica, objects: Option<u64>, bytes: Option<u6
     });
 }
 
-fn quota_exceeded(objects: u64, bytes: u64) -> IndexReply {
-    Err(IndexRejection::QuotaExceeded(Usage { objects, bytes }))
+fn quota_exceeded(added_objects: u64, added_bytes: u64) -> IndexReply {
+    Err(IndexRejection::QuotaExceeded(Usage {
+        objects: added_objects,
+        bytes: added_bytes,
+    }))
 }
 
 fn put(replica: &mut Replica, sequence: u64, name: &str, size: u64) -> IndexReply {
@@ -127,7 +130,7 @@ fn noncurrent_versions_count_against_quota_and_delete_is_never_rejected() {
             put_version(id, "k", Versioning::Enabled, Attributes::default()),
         )
     };
-    let Ok(IndexDone::Version(first_version)) = put(&mut replica, 1) else {
+    let Ok(IndexSuccess::Version(first_version)) = put(&mut replica, 1) else {
         panic!()
     };
     put(&mut replica, 2).unwrap();
@@ -168,9 +171,9 @@ fn usage_is_backfilled_during_concurrent_changes() {
         .run(id(1, 42), part_command(id(1, 42), "u", upload, 1, 1000))
         .unwrap();
     assert_eq!(replica.usage(), None);
-    let mut concurrent_change_count = 0;
+    let mut iterations_during_backfill = 0;
     for sequence in 43..=82 {
-        concurrent_change_count += u64::from(replica.usage().is_none());
+        iterations_during_backfill += u64::from(replica.usage().is_none());
         replica.count_usage(1);
         put(
             &mut replica,
@@ -193,7 +196,10 @@ fn usage_is_backfilled_during_concurrent_changes() {
             .unwrap();
         assert!(is_usage_consistent(&replica.table).unwrap());
     }
-    assert!(concurrent_change_count > 9, "{concurrent_change_count}");
+    assert!(
+        iterations_during_backfill > 9,
+        "{iterations_during_backfill}"
+    );
     replica.count_usage(u32::MAX);
     assert!(
         replica
@@ -226,7 +232,7 @@ fn upload_with_many_parts_takes_a_whole_backfill_step() {
 }
 
 #[test]
-fn quota_shares_need_latest_revision_and_are_removed_with_bucket() {
+fn quota_distribution_requires_current_revision_and_ends_with_bucket() {
     let mut group_0 = GroupZero::new();
     let mut replica = empty_replica(GROUP);
     let name = BucketName::new("photos").unwrap();
@@ -260,7 +266,10 @@ fn quota_shares_need_latest_revision_and_are_removed_with_bucket() {
         ..Quota::default()
     };
     for quota in [old_quota, new_quota] {
-        let (name, text) = (Quota::BUCKET_DOCUMENT.to_owned(), Some(quota.to_string()));
+        let (name, text) = (
+            Quota::BUCKET_DOCUMENT_NAME.to_owned(),
+            Some(quota.to_string()),
+        );
         let change = BucketChange::Document { name, text };
         group_0
             .run(ClusterCommand::ChangeBucket { bucket, change })
@@ -289,7 +298,7 @@ fn quota_shares_need_latest_revision_and_are_removed_with_bucket() {
         group_0.run(distribute_new_quota(BucketId(99), 0, 5)),
         Err(ClusterRejection::NoSuchBucket)
     );
-    group_0.apply_fences(GROUP, &mut replica);
+    group_0.deliver_pending_fences(GROUP, &mut replica);
     replica.count_usage(u32::MAX);
     let revision_and_byte_share = |replica: &Replica| match replica.query(&IndexQuery::Usage {
         buckets: vec![bucket],
@@ -310,12 +319,12 @@ fn quota_shares_need_latest_revision_and_are_removed_with_bucket() {
             is_empty: true,
         })
         .unwrap();
-    group_0.apply_fences(GROUP, &mut replica);
+    group_0.deliver_pending_fences(GROUP, &mut replica);
     assert_eq!(revision_and_byte_share(&replica), (0, None));
 }
 
 #[test]
-fn user_bucket_quota_is_enforced_and_removed_with_the_user() {
+fn users_bucket_count_limit_is_enforced_and_removed_with_the_user() {
     let mut group_0 = GroupZero::new();
     let user = || {
         let [access_key, secret_key, display_name] = ["eve", "secret", "eve"].map(str::to_owned);
@@ -334,7 +343,7 @@ fn user_bucket_quota_is_enforced_and_removed_with_the_user() {
         buckets: Some(1),
         ..Quota::default()
     };
-    let documents = vec![(Quota::user_document("eve"), Some(quota.to_string()))];
+    let documents = vec![(Quota::user_document_name("eve"), Some(quota.to_string()))];
     let change = IdentityChange {
         documents,
         ..IdentityChange::default()

@@ -2,7 +2,7 @@
 //! of a listing.
 
 use super::listing::CountingTable;
-use super::versions::{delete_version, put_version, versions};
+use super::versions::{delete_version, list_all_versions, put_version};
 use super::*;
 use crate::state::keys;
 use crate::state::rows::VersionRow;
@@ -35,7 +35,7 @@ fn replica_with_versions(steps: &[(String, u8)]) -> Replica {
 }
 
 fn list_versions(table: &dyn Table, request: &VersionsRequest) -> VersionPage {
-    match query_index(table, 1, &IndexQuery::Versions(request.clone()))
+    match query_object_group(table, 1, &IndexQuery::Versions(request.clone()))
         .unwrap()
         .response
     {
@@ -71,7 +71,7 @@ fn naive_listing(
     all_versions: &[VersionListEntry],
     request: &VersionsRequest,
 ) -> (Vec<VersionListEntry>, bool) {
-    let is_after_marker = |key: &str, id: VersionId| {
+    let is_after_pagination_marker = |key: &str, id: VersionId| {
         let Some((key_marker, version_marker)) = &request.after else {
             return true;
         };
@@ -105,7 +105,7 @@ fn naive_listing(
             panic!("the full listing should have no common prefixes")
         };
         if !version.key.starts_with(&request.prefix)
-            || !is_after_marker(&version.key, version.attributes.id)
+            || !is_after_pagination_marker(&version.key, version.attributes.id)
         {
             continue;
         }
@@ -138,7 +138,7 @@ proptest! {
     ) {
         let mut replica = replica_with_versions(&steps);
         let after = after.map(|(index, marker_kind)| {
-            let all_versions = versions(&replica);
+            let all_versions = list_all_versions(&replica);
             let VersionListEntry::Version(entry) = index.get(&all_versions) else { unreachable!() };
             let version = VersionRef::Id(entry.attributes.id);
             if marker_kind == 4 {
@@ -156,7 +156,7 @@ proptest! {
         });
         let request = VersionsRequest { prefix, delimiter, after, ..versions_request(None, limit) };
         let page = list_versions(&replica.table, &request);
-        prop_assert_eq!((page.entries, page.is_truncated), naive_listing(&versions(&replica), &request));
+        prop_assert_eq!((page.entries, page.is_truncated), naive_listing(&list_all_versions(&replica), &request));
     }
 
     #[test]
@@ -227,7 +227,7 @@ fn listing_skips_rows_under_common_prefixes_and_deleted_keys() {
         limit: 1000,
     };
     let IndexResponse::List(page) =
-        query_index(&counting_table, 1, &IndexQuery::List(list_request))
+        query_object_group(&counting_table, 1, &IndexQuery::List(list_request))
             .unwrap()
             .response
     else {

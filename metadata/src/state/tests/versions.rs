@@ -7,7 +7,7 @@ use crate::state::{is_stripe_index_consistent, is_usage_consistent};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 use tenfour_metadata_client::api::index::{
-    AttributeChange, DeleteConditions, EventKind, EventNotification, IndexDone, IndexRejection,
+    AttributeChange, DeleteConditions, EventKind, EventNotification, IndexRejection, IndexSuccess,
     NewVersion, VersionEntry, VersionListEntry, VersionsRequest,
 };
 use tenfour_types::{Attributes, Retention, RetentionMode, VersionId, VersionRef, Versioning};
@@ -22,19 +22,19 @@ const RETENTION_MS: u64 = 100;
 enum Op {
     Put {
         name: usize,
-        attributes_kind: usize,
+        attributes_choice: usize,
         precondition: usize,
     },
     Delete {
         name: usize,
         version_choice: usize,
-        condition: usize,
+        condition_choice: usize,
         bypass_governance: bool,
     },
     ChangeAttributes {
         name: usize,
         version_choice: usize,
-        change: usize,
+        change_choice: usize,
         bypass_governance: bool,
     },
     CreateUpload {
@@ -49,8 +49,8 @@ enum Op {
         upload: usize,
         attributes_kind: usize,
     },
-    Repeat {
-        age: usize,
+    ResendCommand {
+        command_age: usize,
     },
     Watermark {
         lease: u64,
@@ -60,9 +60,9 @@ enum Op {
     },
     AdvanceTime,
     AcknowledgeEvents {
-        last_number: u64,
+        last_event_number: u64,
     },
-    CountUsage {
+    BackfillUsage {
         limit: u32,
     },
 }
@@ -71,21 +71,21 @@ fn any_ops() -> impl Strategy<Value = Vec<Op>> {
     let (name, version_choice, upload) = (0..KEY_NAMES.len(), 0..6usize, 0..3usize);
     let op = prop_oneof![
         10 => (name.clone(), 0..9usize, 0..9usize)
-            .prop_map(|(name, attributes_kind, precondition)| Op::Put { name, attributes_kind, precondition }),
+            .prop_map(|(name, attributes_kind, precondition)| Op::Put { name, attributes_choice: attributes_kind, precondition }),
         8 => (name.clone(), version_choice.clone(), 0..12usize, any::<bool>())
-            .prop_map(|(name, version_choice, condition, bypass_governance)| Op::Delete { name, version_choice, condition, bypass_governance }),
+            .prop_map(|(name, version_choice, condition, bypass_governance)| Op::Delete { name, version_choice, condition_choice: condition, bypass_governance }),
         4 => (name.clone(), version_choice, 0..7usize, any::<bool>())
-            .prop_map(|(name, version_choice, change, bypass_governance)| Op::ChangeAttributes { name, version_choice, change, bypass_governance }),
+            .prop_map(|(name, version_choice, change, bypass_governance)| Op::ChangeAttributes { name, version_choice, change_choice: change, bypass_governance }),
         2 => name.prop_map(|name| Op::CreateUpload { name }),
         3 => (upload.clone(), 1..3u32, prop_oneof![Just(3), Just(6 * MIB)])
             .prop_map(|(upload, number, bytes)| Op::PutPart { upload, number, bytes }),
         3 => (upload, 0..9usize).prop_map(|(upload, attributes_kind)| Op::Complete { upload, attributes_kind }),
-        5 => (0..64usize).prop_map(|age| Op::Repeat { age }),
+        5 => (0..64usize).prop_map(|age| Op::ResendCommand { command_age: age }),
         4 => (1..3u64).prop_map(|lease| Op::Watermark { lease }),
         3 => prop_oneof![3 => Just(true), 1 => Just(false)].prop_map(|is_enabled| Op::SetVersioning { is_enabled }),
         2 => Just(Op::AdvanceTime),
-        1 => (0..9u64).prop_map(|last_number| Op::AcknowledgeEvents { last_number }),
-        3 => (1..4u32).prop_map(|limit| Op::CountUsage { limit }),
+        1 => (0..9u64).prop_map(|last_number| Op::AcknowledgeEvents { last_event_number: last_number }),
+        3 => (1..4u32).prop_map(|limit| Op::BackfillUsage { limit }),
     ];
     prop::collection::vec(op, 1..100)
 }
@@ -118,7 +118,7 @@ impl Version {
         }
     }
 
-    fn marker(command_id: CommandId, modified_ms: u64, id: VersionId) -> Self {
+    fn delete_marker(command_id: CommandId, modified_ms: u64, id: VersionId) -> Self {
         let attributes = Attributes {
             id,
             is_marker: true,
@@ -145,13 +145,13 @@ struct RemovedVersion {
     removal_index: u64,
 }
 
-type Parts = BTreeMap<u32, (CommandId, u64)>;
+type PartsByNumber = BTreeMap<u32, (CommandId, u64)>;
 
 /// Reference model of S3 versioning. Each key's versions are ordered newest first.
 #[derive(Default)]
 struct Model {
     versions_by_key: BTreeMap<String, Vec<Version>>,
-    uploads: BTreeMap<UploadId, (String, Parts)>,
+    uploads: BTreeMap<UploadId, (String, PartsByNumber)>,
     completed_uploads: BTreeMap<UploadId, (CommandId, ETag, VersionId)>,
     replies: BTreeMap<CommandId, IndexReply>,
     removed_versions: Vec<RemovedVersion>,
@@ -201,14 +201,14 @@ impl Model {
                 manifest,
                 ..
             } => {
-                check_precondition(self.current(key.as_str()), precondition)?;
+                check_precondition(self.current_version_of(key.as_str()), precondition)?;
                 self.add_version(
                     key.as_str(),
                     Version::from_manifest(manifest, Attributes::default()),
                     &NewVersion::default(),
                     None,
                 )?;
-                Ok(IndexDone::Done)
+                Ok(IndexSuccess::Done)
             }
             IndexCommand::PutVersion {
                 key,
@@ -217,7 +217,7 @@ impl Model {
                 new_version: version_params,
                 ..
             } => {
-                check_precondition(self.current(key.as_str()), precondition)?;
+                check_precondition(self.current_version_of(key.as_str()), precondition)?;
                 let attributes = Attributes {
                     id: assigned_id,
                     ..version_params.attributes.clone()
@@ -232,23 +232,23 @@ impl Model {
                     version_params,
                     event_kind,
                 )?;
-                Ok(IndexDone::Version(assigned_id))
+                Ok(IndexSuccess::Version(assigned_id))
             }
             IndexCommand::DeleteObject {
                 key, precondition, ..
             } => {
-                check_precondition(self.current(key.as_str()), precondition)?;
-                let existed = self.current(key.as_str()).is_some();
+                check_precondition(self.current_version_of(key.as_str()), precondition)?;
+                let existed = self.current_version_of(key.as_str()).is_some();
                 if existed {
                     self.remove(key.as_str(), 0, false)?;
                 }
-                Ok(IndexDone::Deleted { existed })
+                Ok(IndexSuccess::Deleted { existed })
             }
             IndexCommand::DeleteVersion {
                 key,
                 version,
                 conditions,
-                marker,
+                marker_params: marker,
                 deleted_ms,
                 bypass_governance,
                 ..
@@ -287,20 +287,20 @@ impl Model {
                     .as_ref()
                     .map(|notification| notification.kind);
                 if version.is_none() && marker.versioning != Versioning::Off {
-                    let version = Version::marker(envelope.id, *deleted_ms, assigned_id);
+                    let version = Version::delete_marker(envelope.id, *deleted_ms, assigned_id);
                     self.add_version(
                         name,
                         version,
                         marker,
                         event_kind.map(|_| EventKind::MarkerCreated),
                     )?;
-                    return Ok(IndexDone::VersionDeleted {
+                    return Ok(IndexSuccess::VersionDeleted {
                         id: Some(assigned_id),
                         is_marker: true,
                     });
                 }
                 let Some(position) = position else {
-                    return Ok(IndexDone::VersionDeleted {
+                    return Ok(IndexSuccess::VersionDeleted {
                         id: None,
                         is_marker: false,
                     });
@@ -310,7 +310,7 @@ impl Model {
                 self.remove(name, position, *bypass_governance)?;
                 self.events
                     .extend(event_kind.map(|kind| (name.to_owned(), id, kind)));
-                Ok(IndexDone::VersionDeleted {
+                Ok(IndexSuccess::VersionDeleted {
                     id: Some(id),
                     is_marker,
                 })
@@ -365,14 +365,14 @@ impl Model {
                         .iter()
                         .map(|notification| (key.as_str().to_owned(), id, notification.kind)),
                 );
-                Ok(IndexDone::Version(id))
+                Ok(IndexSuccess::Version(id))
             }
             IndexCommand::CreateUpload { key, .. } => {
                 self.uploads.insert(
                     UploadId(envelope.id),
-                    (key.as_str().to_owned(), Parts::new()),
+                    (key.as_str().to_owned(), PartsByNumber::new()),
                 );
-                Ok(IndexDone::Done)
+                Ok(IndexSuccess::Done)
             }
             IndexCommand::PutPart { upload, part, .. } => {
                 let (_, parts) = self
@@ -380,7 +380,7 @@ impl Model {
                     .get_mut(upload)
                     .ok_or(IndexRejection::NoSuchUpload)?;
                 parts.insert(part.number, (part.version, part.size));
-                Ok(IndexDone::Done)
+                Ok(IndexSuccess::Done)
             }
             IndexCommand::CompleteUpload {
                 key,
@@ -389,20 +389,20 @@ impl Model {
                 ..
             } => {
                 if let Some(&(version, etag, _)) = self.completed_uploads.get(upload) {
-                    return Ok(IndexDone::Completed { version, etag });
+                    return Ok(IndexSuccess::Completed { version, etag });
                 }
-                self.complete(
+                self.complete_upload(
                     *upload,
                     key.as_str(),
                     Version::from_manifest(manifest, Attributes::default()),
                     &NewVersion::default(),
                 )?;
-                Ok(IndexDone::Completed {
+                Ok(IndexSuccess::Completed {
                     version: manifest.version,
                     etag: manifest.etag,
                 })
             }
-            IndexCommand::CompleteVersion {
+            IndexCommand::CompleteVersionedUpload {
                 key,
                 upload,
                 manifest,
@@ -410,19 +410,19 @@ impl Model {
                 ..
             } => {
                 if let Some(&(version, etag, id)) = self.completed_uploads.get(upload) {
-                    return Ok(IndexDone::CompletedVersion { version, etag, id });
+                    return Ok(IndexSuccess::CompletedVersion { version, etag, id });
                 }
                 let attributes = Attributes {
                     id: assigned_id,
                     ..version_params.attributes.clone()
                 };
-                self.complete(
+                self.complete_upload(
                     *upload,
                     key.as_str(),
                     Version::from_manifest(manifest, attributes),
                     version_params,
                 )?;
-                Ok(IndexDone::CompletedVersion {
+                Ok(IndexSuccess::CompletedVersion {
                     version: manifest.version,
                     etag: manifest.etag,
                     id: assigned_id,
@@ -432,13 +432,13 @@ impl Model {
                 self.acknowledged_event_count = self
                     .acknowledged_event_count
                     .max((*below as usize).min(self.events.len()));
-                Ok(IndexDone::Done)
+                Ok(IndexSuccess::Done)
             }
             other => panic!("unexpected command: {other:?}"),
         }
     }
 
-    fn complete(
+    fn complete_upload(
         &mut self,
         upload: UploadId,
         name: &str,
@@ -577,7 +577,7 @@ impl Model {
         })
     }
 
-    fn current(&self, name: &str) -> Option<&Version> {
+    fn current_version_of(&self, name: &str) -> Option<&Version> {
         self.versions_by_key
             .get(name)?
             .first()
@@ -675,9 +675,9 @@ impl Harness {
         }
     }
 
-    fn step(&mut self, op: &Op) {
+    fn apply_op(&mut self, op: &Op) {
         match *op {
-            Op::Repeat { age } => {
+            Op::ResendCommand { command_age: age } => {
                 let repeated_command = self
                     .sent_commands
                     .len()
@@ -693,7 +693,7 @@ impl Harness {
                 self.replica.publish_watermark(lease, 0, log_index).unwrap();
                 self.read_watermarks[lease as usize - 1] = log_index;
             }
-            Op::CountUsage { limit } => self.replica.count_usage(limit),
+            Op::BackfillUsage { limit } => self.replica.count_usage(limit),
             Op::SetVersioning { is_enabled } => {
                 self.versioning = if is_enabled {
                     Versioning::Enabled
@@ -727,9 +727,9 @@ impl Harness {
         let reply = self.replica.apply(envelope);
         let assigned_id = match reply {
             Ok(
-                IndexDone::Version(id)
-                | IndexDone::CompletedVersion { id, .. }
-                | IndexDone::VersionDeleted { id: Some(id), .. },
+                IndexSuccess::Version(id)
+                | IndexSuccess::CompletedVersion { id, .. }
+                | IndexSuccess::VersionDeleted { id: Some(id), .. },
             ) => id,
             _ => VersionId::default(),
         };
@@ -741,8 +741,8 @@ impl Harness {
             // resulting version is deleted and its data freed, whereas the model never forgets it.
             let is_upload_forgotten = match expected {
                 Ok(
-                    IndexDone::Completed { version, .. }
-                    | IndexDone::CompletedVersion { version, .. },
+                    IndexSuccess::Completed { version, .. }
+                    | IndexSuccess::CompletedVersion { version, .. },
                 ) => !self.model.has_version(version),
                 _ => false,
             };
@@ -759,12 +759,14 @@ impl Harness {
         Some(match *op {
             Op::Put {
                 name,
-                attributes_kind,
+                attributes_choice: attributes_kind,
                 precondition,
             } => {
                 let size = [0, 1, 1, 13 * MIB][id.sequence as usize % 4];
-                let precondition =
-                    self.build_precondition(self.model.current(KEY_NAMES[name]), precondition);
+                let precondition = self.build_precondition(
+                    self.model.current_version_of(KEY_NAMES[name]),
+                    precondition,
+                );
                 let put = put_command(
                     id,
                     KEY_NAMES[name],
@@ -772,7 +774,7 @@ impl Harness {
                     etag(id.sequence % 3),
                     precondition,
                 );
-                let version_params = self.new_version(id, attributes_kind, EventKind::Put);
+                let version_params = self.build_version_params(id, attributes_kind, EventKind::Put);
                 let is_plain_put = self.versioning == Versioning::Off
                     && version_params.notification.is_none()
                     && version_params.attributes == Attributes::default();
@@ -797,11 +799,11 @@ impl Harness {
             Op::Delete {
                 name,
                 version_choice,
-                condition,
+                condition_choice: condition,
                 bypass_governance,
             } => {
                 let version = self.pick_version(KEY_NAMES[name], version_choice);
-                let marker = self.new_version(id, 0, EventKind::Deleted);
+                let marker = self.build_version_params(id, 0, EventKind::Deleted);
                 if self.versioning == Versioning::Off
                     && version.is_none()
                     && marker.notification.is_none()
@@ -834,7 +836,7 @@ impl Harness {
                     key: key(KEY_NAMES[name]),
                     version,
                     conditions,
-                    marker,
+                    marker_params: marker,
                     deleted_ms: id.sequence,
                     bypass_governance,
                 }
@@ -842,7 +844,7 @@ impl Harness {
             Op::ChangeAttributes {
                 name,
                 version_choice,
-                change,
+                change_choice: change,
                 bypass_governance,
             } => {
                 let retention = |mode, until_ms| AttributeChange::Retention {
@@ -862,7 +864,8 @@ impl Harness {
                         bypass_governance,
                     },
                 };
-                let event_notification = notification(id, EventKind::TagsPut);
+                let event_notification =
+                    notification_for_every_third_command(id, EventKind::TagsPut);
                 let version = self.pick_version(KEY_NAMES[name], version_choice);
                 IndexCommand::ChangeAttributes {
                     bucket,
@@ -899,7 +902,8 @@ impl Harness {
                     .into_iter()
                     .map(|(number, (version, bytes))| (number, version, bytes))
                     .collect();
-                let version_params = self.new_version(id, attributes_kind, EventKind::Complete);
+                let version_params =
+                    self.build_version_params(id, attributes_kind, EventKind::Complete);
                 match complete_command(id, name, upload, &parts) {
                     IndexCommand::CompleteUpload {
                         bucket,
@@ -907,19 +911,23 @@ impl Harness {
                         upload,
                         precondition,
                         manifest,
-                    } if self.versioning != Versioning::Off => IndexCommand::CompleteVersion {
-                        bucket,
-                        key,
-                        upload,
-                        precondition,
-                        manifest,
-                        new_version: version_params,
-                    },
+                    } if self.versioning != Versioning::Off => {
+                        IndexCommand::CompleteVersionedUpload {
+                            bucket,
+                            key,
+                            upload,
+                            precondition,
+                            manifest,
+                            new_version: version_params,
+                        }
+                    }
                     command => command,
                 }
             }
-            Op::AcknowledgeEvents { last_number } => IndexCommand::RemoveEvents {
-                target: EVENT_TARGET.into(),
+            Op::AcknowledgeEvents {
+                last_event_number: last_number,
+            } => IndexCommand::RemoveEvents {
+                notification_target: EVENT_TARGET.into(),
                 below: last_number + 1,
                 error: String::new(),
                 dropped: Vec::new(),
@@ -928,7 +936,7 @@ impl Harness {
         })
     }
 
-    fn new_version(
+    fn build_version_params(
         &self,
         id: CommandId,
         attributes_kind: usize,
@@ -969,7 +977,7 @@ impl Harness {
             versioning,
             nonce,
             attributes,
-            notification: notification(id, event_kind),
+            notification: notification_for_every_third_command(id, event_kind),
             is_retained_by_default: false,
         }
     }
@@ -1036,15 +1044,15 @@ impl Harness {
         let IndexResponse::Segments(segments) = self.replica.query(&query) else {
             panic!("unexpected response type")
         };
-        segments.map(|segments| covered_bytes(&segments))
+        segments.map(|segments| contiguous_segment_bytes(&segments))
     }
 
     fn assert_same_versions(&self) {
-        assert_eq!(versions(&self.replica), self.model.entries());
+        assert_eq!(list_all_versions(&self.replica), self.model.entries());
         for name in KEY_NAMES {
             let current_version = self
                 .model
-                .current(name)
+                .current_version_of(name)
                 .map(|version| (version.command_id, version.size));
             assert_eq!(self.replica.object(name), current_version, "{name:?}");
             for version in self.model.versions_by_key.get(name).into_iter().flatten() {
@@ -1159,7 +1167,7 @@ impl Harness {
         assert!(is_stripe_index_consistent(&self.replica.table).unwrap());
         assert_eq!(self.replica.row_count(Space::ReplacedVersions), 0);
         // A null version that is noncurrent or a delete marker has an extra row that points to it.
-        let is_noncurrent_null = |(position, version): &(usize, &Version)| {
+        let needs_null_pointer_row = |(position, version): &(usize, &Version)| {
             version.attributes.id.is_null() && (*position > 0 || version.attributes.is_marker)
         };
         let row_count = |versions: &Vec<Version>| {
@@ -1167,7 +1175,7 @@ impl Harness {
                 + versions
                     .iter()
                     .enumerate()
-                    .filter(is_noncurrent_null)
+                    .filter(needs_null_pointer_row)
                     .count()
         };
         assert_eq!(
@@ -1184,7 +1192,10 @@ impl Harness {
 /// Notification target of all events.
 const EVENT_TARGET: &str = "queue";
 
-fn notification(id: CommandId, kind: EventKind) -> Option<EventNotification> {
+fn notification_for_every_third_command(
+    id: CommandId,
+    kind: EventKind,
+) -> Option<EventNotification> {
     let has_notification = id.sequence.is_multiple_of(3);
     has_notification.then(|| EventNotification {
         kind,
@@ -1199,7 +1210,7 @@ fn notification(id: CommandId, kind: EventKind) -> Option<EventNotification> {
     })
 }
 
-pub(super) fn versions(replica: &Replica) -> Vec<VersionListEntry> {
+pub(super) fn list_all_versions(replica: &Replica) -> Vec<VersionListEntry> {
     let request = VersionsRequest {
         bucket: BUCKET,
         prefix: String::new(),
@@ -1214,9 +1225,9 @@ pub(super) fn versions(replica: &Replica) -> Vec<VersionListEntry> {
     }
 }
 
-fn replay(ops: &[Op]) -> Replica {
+fn run_ops_against_model(ops: &[Op]) -> Replica {
     let mut harness = Harness::new();
-    ops.iter().for_each(|op| harness.step(op));
+    ops.iter().for_each(|op| harness.apply_op(op));
     harness.release_and_check();
     harness.replica
 }
@@ -1226,8 +1237,8 @@ proptest! {
 
     #[test]
     fn versions_match_model_and_replay_is_deterministic(ops in any_ops()) {
-        let first_replica = replay(&ops);
-        prop_assert!(first_replica.table == replay(&ops).table, "replaying the same commands must produce the same rows");
+        let first_replica = run_ops_against_model(&ops);
+        prop_assert!(first_replica.table == run_ops_against_model(&ops).table, "replaying the same commands must produce the same rows");
     }
 }
 
@@ -1269,7 +1280,7 @@ pub(super) fn delete_version(name: &str, version: Option<VersionRef>) -> IndexCo
         key: key(name),
         version,
         conditions: DeleteConditions::default(),
-        marker: NewVersion {
+        marker_params: NewVersion {
             versioning: Versioning::Enabled,
             nonce: 8,
             ..NewVersion::default()
@@ -1290,7 +1301,7 @@ fn retention_expires_only_by_cluster_time() {
         retention,
         ..Attributes::default()
     };
-    let Ok(IndexDone::Version(version)) = replica.run(
+    let Ok(IndexSuccess::Version(version)) = replica.run(
         id(1, 1),
         put_version(id(1, 1), "k", Versioning::Enabled, locked_attributes),
     ) else {
@@ -1328,7 +1339,7 @@ fn retention_expires_only_by_cluster_time() {
         Err(IndexRejection::Locked),
         "a retry must get the recorded rejection"
     );
-    let deletion_result = IndexDone::VersionDeleted {
+    let deletion_result = IndexSuccess::VersionDeleted {
         id: Some(version),
         is_marker: false,
     };
@@ -1354,7 +1365,7 @@ fn bucket_with_only_noncurrent_versions_is_not_empty() {
     let query_is_empty = |replica: &Replica| replica.query(&IndexQuery::IsEmpty { bucket: BUCKET });
     for sequence in 3..5 {
         assert_eq!(query_is_empty(&replica), IndexResponse::IsEmpty(false));
-        let VersionListEntry::Version(newest) = versions(&replica).remove(0) else {
+        let VersionListEntry::Version(newest) = list_all_versions(&replica).remove(0) else {
             panic!()
         };
         let newest = Some(VersionRef::Id(newest.attributes.id));
@@ -1405,7 +1416,7 @@ fn object_without_attributes_uses_feature_level_2_format() {
             put_version(id(1, 4), "k", Versioning::Enabled, Attributes::default()),
         )
         .unwrap();
-    let VersionListEntry::Version(oldest) = versions(&replica).remove(1) else {
+    let VersionListEntry::Version(oldest) = list_all_versions(&replica).remove(1) else {
         panic!()
     };
     assert_eq!(
@@ -1451,7 +1462,7 @@ fn reserved_bucket_ids_are_empty() {
 }
 
 #[test]
-fn live_bytes_are_correct_when_put_releases_objects_in_same_stripe() {
+fn live_bytes_are_correct_when_put_frees_other_objects_in_its_stripe() {
     let mut replica = Replica::new();
     let (shared_stripe, full_extent) = stripe(id(1, 900), 0, 100);
     let put = |sequence: u64, name| {

@@ -58,7 +58,7 @@ struct ArchiveState {
     end_index: AtomicU64,
     /// The archive holds every entry in `start_index..end_index`, unless segments have been
     /// evicted. `u64::MAX` before this process's first append, and after a write error.
-    start_index: AtomicU64,
+    contiguous_start_index: AtomicU64,
 }
 
 #[derive(Default)]
@@ -66,7 +66,7 @@ struct Writer {
     open_segment: Option<OpenSegment>,
     /// Log index that the next appended entry should have. Any other index is a gap.
     next_index: Option<u64>,
-    paused_until: Option<Instant>,
+    suspended_until: Option<Instant>,
 }
 
 /// The segment being written.
@@ -84,7 +84,7 @@ impl GroupArchive {
             segments,
             writer: Mutex::default(),
             end_index,
-            start_index,
+            contiguous_start_index: start_index,
         }))
     }
 
@@ -95,7 +95,7 @@ impl GroupArchive {
     pub(crate) fn append(&self, entries: &[Entry]) {
         let (state, mut writer) = (&*self.0, self.0.writer.lock());
         let is_paused = writer
-            .paused_until
+            .suspended_until
             .is_some_and(|resume_time| Instant::now() < resume_time);
         if is_paused || !state.segments.is_enabled() {
             return;
@@ -107,10 +107,12 @@ impl GroupArchive {
                 "failed to write to the Raft log archive; archiving will resume in a minute"
             );
             // The failed write leaves a gap, so `covers` must return false until archiving resumes.
-            state.start_index.store(u64::MAX, Ordering::Release);
+            state
+                .contiguous_start_index
+                .store(u64::MAX, Ordering::Release);
             *writer = Writer {
                 next_index: Some(0),
-                paused_until: Some(Instant::now() + WRITE_ERROR_BACKOFF),
+                suspended_until: Some(Instant::now() + WRITE_ERROR_BACKOFF),
                 open_segment: None,
             };
         }
@@ -121,7 +123,7 @@ impl GroupArchive {
         let ArchiveState {
             group,
             segments,
-            start_index,
+            contiguous_start_index: start_index,
             ..
         } = &*self.0;
         start_index.load(Ordering::Acquire) <= from_index
@@ -151,32 +153,32 @@ impl ArchiveState {
         let mut records = Vec::new();
         for entry in entries {
             let index = entry.log_id.index;
-            let is_gap = writer
+            let follows_gap = writer
                 .next_index
                 .is_some_and(|next_index| next_index != index);
-            let is_full = writer
+            let is_segment_full_or_missing = writer
                 .open_segment
                 .as_ref()
                 .is_none_or(|segment| segment.bytes + records.len() as u64 >= SEGMENT_BYTES);
-            if is_gap || is_full {
-                self.write_records(writer, &mut records)?;
-                let file = self.segments.create(self.group, index, is_gap)?;
+            if follows_gap || is_segment_full_or_missing {
+                self.flush_records(writer, &mut records)?;
+                let file = self.segments.create(self.group, index, follows_gap)?;
                 writer.open_segment = Some(OpenSegment {
                     file,
                     first_index: index,
                     bytes: 0,
                 });
-                if is_gap || writer.next_index.is_none() {
-                    self.start_index.store(index, Ordering::Release);
+                if follows_gap || writer.next_index.is_none() {
+                    self.contiguous_start_index.store(index, Ordering::Release);
                 }
             }
             push_record(&mut records, self.group, entry)?;
             writer.next_index = Some(index + 1);
         }
-        self.write_records(writer, &mut records)
+        self.flush_records(writer, &mut records)
     }
 
-    fn write_records(&self, writer: &mut Writer, records: &mut Vec<u8>) -> io::Result<()> {
+    fn flush_records(&self, writer: &mut Writer, records: &mut Vec<u8>) -> io::Result<()> {
         let (Some(segment), Some(next_index)) = (&mut writer.open_segment, writer.next_index)
         else {
             return Ok(());
@@ -184,7 +186,7 @@ impl ArchiveState {
         segment.file.write_all(records)?;
         segment.bytes += records.len() as u64;
         self.segments
-            .record_write(self.group, segment.first_index, records.len() as u64)?;
+            .account_for_write(self.group, segment.first_index, records.len() as u64)?;
         self.end_index.store(next_index, Ordering::Release);
         records.clear();
         Ok(())
@@ -195,7 +197,7 @@ fn push_record(records: &mut Vec<u8>, group: u16, entry: &Entry) -> io::Result<(
     let encoded_entry = postcard::to_stdvec(entry).map_err(io::Error::other)?;
     records.extend_from_slice(&(encoded_entry.len() as u32).to_le_bytes());
     records.extend_from_slice(&checksum(
-        &checksum_key(group, entry.log_id.index),
+        &checksum_prefix(group, entry.log_id.index),
         &encoded_entry,
     ));
     records.extend_from_slice(&encoded_entry);
@@ -204,7 +206,7 @@ fn push_record(records: &mut Vec<u8>, group: u16, entry: &Entry) -> io::Result<(
 
 /// Returns the group id and log index as bytes. A record's checksum also covers these bytes, so
 /// that a misplaced record is detected.
-fn checksum_key(group: u16, index: u64) -> [u8; 10] {
+fn checksum_prefix(group: u16, index: u64) -> [u8; 10] {
     let mut key = [0; 10];
     key[..2].copy_from_slice(&group.to_le_bytes());
     key[2..].copy_from_slice(&index.to_le_bytes());
@@ -315,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn unwritable_archive_covers_nothing() {
+    fn covers_returns_false_after_write_error() {
         let dir = tempfile::tempdir().unwrap();
         let archive = GroupArchive::new(1, open_segments(dir.path(), 1 << 30));
         (0..9).for_each(|index| archive.append(&[entry(index, 1_000_000)]));

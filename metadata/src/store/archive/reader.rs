@@ -1,6 +1,6 @@
 //! Sequential reader for a group's log archive.
 
-use super::{GroupArchive, HEADER_BYTES, LENGTH_BYTES, checksum_key};
+use super::{GroupArchive, HEADER_BYTES, LENGTH_BYTES, checksum_prefix};
 use crate::raft_types::Entry;
 use crate::store::checksum::checksum;
 use std::fs::File;
@@ -133,7 +133,7 @@ impl OpenSegment {
         let mut encoded_entry = vec![0; length];
         self.file.read_exact(&mut encoded_entry)?;
         self.next_index += 1;
-        if crc != checksum(&checksum_key(group, index), &encoded_entry) {
+        if crc != checksum(&checksum_prefix(group, index), &encoded_entry) {
             return Err(ErrorKind::InvalidData.into());
         }
         let entry: Entry = postcard::from_bytes(&encoded_entry).map_err(io::Error::other)?;

@@ -82,7 +82,7 @@ impl Segments {
                 .into_iter()
                 .for_each(|id| self.remove(&mut inventory, id));
         }
-        self.evict_over_limit(&mut inventory);
+        self.enforce_size_limit(&mut inventory);
     }
 
     pub(super) fn is_enabled(&self) -> bool {
@@ -91,10 +91,15 @@ impl Segments {
 
     /// Creates a segment that starts at `first_index`. First removes the group's segments that
     /// start at or after that index, because their entries are being applied again after a restart.
-    /// If `is_gap` is set, removes all of the group's segments instead.
-    pub(super) fn create(&self, group_id: u16, first_index: u64, is_gap: bool) -> io::Result<File> {
+    /// If `follows_gap` is set, removes all of the group's segments instead.
+    pub(super) fn create(
+        &self,
+        group_id: u16,
+        first_index: u64,
+        follows_gap: bool,
+    ) -> io::Result<File> {
         let mut inventory = self.inventory.lock();
-        let first_outdated_index = if is_gap { 0 } else { first_index };
+        let first_outdated_index = if follows_gap { 0 } else { first_index };
         let outdated_segments: Vec<SegmentId> = inventory
             .segments
             .range((group_id, first_outdated_index)..=(group_id, u64::MAX))
@@ -115,13 +120,13 @@ impl Segments {
                 created_at: SystemTime::now(),
             },
         );
-        self.evict_over_limit(&mut inventory);
+        self.enforce_size_limit(&mut inventory);
         Ok(file)
     }
 
     /// Accounts for bytes written to a segment. Fails if the segment was evicted, in which case the
     /// write is lost.
-    pub(super) fn record_write(
+    pub(super) fn account_for_write(
         &self,
         group_id: u16,
         first_index: u64,
@@ -147,7 +152,7 @@ impl Segments {
             .last_space_check_at
             .is_none_or(|last_space_check_at| last_space_check_at.elapsed() > SPACE_CHECK_INTERVAL)
         {
-            self.evict_over_limit(&mut inventory);
+            self.enforce_size_limit(&mut inventory);
         }
     }
 
@@ -202,7 +207,7 @@ impl Segments {
 
     /// Evicts segments to enforce the size limit. Pinned segments and segments being written are
     /// evicted only while the archive exceeds twice the limit.
-    fn evict_over_limit(&self, inventory: &mut SegmentInventory) {
+    fn enforce_size_limit(&self, inventory: &mut SegmentInventory) {
         inventory.last_space_check_at = Some(Instant::now());
         let free_bytes = rustix::fs::statvfs(&self.dir)
             .map(|stats| stats.f_bavail.saturating_mul(stats.f_frsize));
@@ -211,9 +216,9 @@ impl Segments {
         });
         let bytes_max = self.bytes_max.load(Ordering::Relaxed).min(disk_limit);
         while inventory.bytes > bytes_max {
-            let is_far_over_limit = inventory.bytes > bytes_max.saturating_mul(2);
+            let exceeds_twice_the_limit = inventory.bytes > bytes_max.saturating_mul(2);
             let oldest_including_pinned = || {
-                is_far_over_limit
+                exceeds_twice_the_limit
                     .then(|| inventory.oldest_closed_segment(true))
                     .flatten()
             };
@@ -226,7 +231,7 @@ impl Segments {
             }
             let Some(open_segment_id) = inventory
                 .oldest_open_segment()
-                .filter(|_| is_far_over_limit)
+                .filter(|_| exceeds_twice_the_limit)
             else {
                 return;
             };

@@ -20,7 +20,7 @@ pub(super) fn open(dir: &Path, group: u16) -> (LogStore, StateMachine) {
     let loaded_log = database.load().unwrap().remove(&group).unwrap_or_default();
     let writer = Writer::start(Arc::clone(&database)).unwrap();
     let tables = if group == 0 {
-        let (sled_db, sync_file) = database.shared_handle();
+        let (sled_db, sync_file) = database.sled_handle_and_sync_fn();
         Tables::Cluster(SledStore::open(sled_db, "cluster", sync_file).unwrap())
     } else {
         Tables::Index(FjallStore::open(&dir.join("tables")).unwrap())
@@ -131,7 +131,7 @@ mod reopened {
     }
 
     #[tokio::test]
-    async fn lost_tail_is_detected() {
+    async fn loss_of_last_log_entries_is_detected_on_load() {
         let dir = tempfile::tempdir().unwrap();
         populate_log(dir.path()).await;
         wait_for_database_unlock(dir.path()).await;
@@ -145,7 +145,7 @@ mod reopened {
     async fn log_survives_crash_during_snapshot_install() {
         let dir = tempfile::tempdir().unwrap();
         populate_log(dir.path()).await;
-        for is_installed in [false, true] {
+        for completes_installation in [false, true] {
             wait_for_database_unlock(dir.path()).await;
             let (mut log, mut state_machine) = open(dir.path(), 1);
             assert_eq!(
@@ -158,7 +158,7 @@ mod reopened {
                 log_bounds(&mut log).await,
                 (Some(log_id(50)), Some(log_id(50)))
             );
-            if is_installed {
+            if completes_installation {
                 state_machine
                     .apply([Entry {
                         log_id: log_id(50),
@@ -189,7 +189,7 @@ mod reopened {
     }
 
     #[tokio::test]
-    async fn log_continues_after_tables_are_copied_from_a_peer_with_an_older_term() {
+    async fn conflicting_log_is_discarded_and_appends_resume_after_tables_are_copied() {
         let last_applied = LogId::new(openraft::CommittedLeaderId::new(2, 1), 15);
         for end_index in [10, 20] {
             let dir = tempfile::tempdir().unwrap();
@@ -197,7 +197,9 @@ mod reopened {
             log.blocking_append((0..end_index).map(|index| entry(index, 100)))
                 .await
                 .unwrap();
-            log.truncate_conflicts(Some(last_applied)).await.unwrap();
+            log.reconcile_with_copied_tables(Some(last_applied))
+                .await
+                .unwrap();
             assert_eq!(
                 log_bounds(&mut log).await,
                 (Some(last_applied), Some(last_applied))

@@ -13,7 +13,7 @@
 
 use super::super::RoundError;
 use super::super::assignment::RepairAssignment;
-use super::Round;
+use super::RepairRound;
 use crate::stripe_table::{RowScan, ScanFallback};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
@@ -60,19 +60,23 @@ impl DeferredSlots {
     ) -> BTreeSet<(PlacementGroupId, ShardIndex)> {
         let mut deferrals = self.0.lock();
         deferrals.retain(|slot, _| weakened_stripes.contains_key(slot));
-        let is_deferred = |(slot, stripe_count): (&(PlacementGroupId, ShardIndex), &usize)| {
-            let (min_stripe_count, last_decreased_at) =
-                deferrals.entry(*slot).or_insert((*stripe_count, now));
-            if *stripe_count < *min_stripe_count {
-                (*min_stripe_count, *last_decreased_at) = (*stripe_count, now);
-            }
-            (now.duration_since(*last_decreased_at) < STUCK_TIMEOUT.scaled()).then_some(*slot)
-        };
-        weakened_stripes.iter().filter_map(is_deferred).collect()
+        let update_and_keep_if_deferred =
+            |(slot, stripe_count): (&(PlacementGroupId, ShardIndex), &usize)| {
+                let (min_stripe_count, last_decreased_at) =
+                    deferrals.entry(*slot).or_insert((*stripe_count, now));
+                if *stripe_count < *min_stripe_count {
+                    (*min_stripe_count, *last_decreased_at) = (*stripe_count, now);
+                }
+                (now.duration_since(*last_decreased_at) < STUCK_TIMEOUT.scaled()).then_some(*slot)
+            };
+        weakened_stripes
+            .iter()
+            .filter_map(update_and_keep_if_deferred)
+            .collect()
     }
 }
 
-impl Round<'_> {
+impl RepairRound<'_> {
     /// Reports the assignment's moving slots, except `unfinished_slots`, as complete. Defers those
     /// whose completion would weaken a stripe. `full_disks` holds the disks that are full or
     /// unhealthy.
@@ -140,8 +144,9 @@ impl Round<'_> {
         let map = metadata.refresh_map().await?;
         // Skip slots whose previous disks are lost: deferring such a slot would preserve no copy.
         let has_guaranteed_holder = |(group, index): &&(PlacementGroupId, ShardIndex)| {
-            map.placement_group(*group)
-                .is_some_and(|row| map.guaranteed_holder(row.slot(*index)).is_some())
+            map.placement_group(*group).is_some_and(|mapped_group| {
+                map.guaranteed_holder(mapped_group.slot(*index)).is_some()
+            })
         };
         let moved_slots: BTreeSet<(PlacementGroupId, ShardIndex)> = slots
             .keys()
@@ -150,8 +155,9 @@ impl Round<'_> {
             .collect();
         let placement_group_ids: BTreeSet<PlacementGroupId> =
             moved_slots.iter().map(|(group, _)| *group).collect();
-        let group_selectors =
-            |group| ShardIndex::all().map(move |index| StripeSelector::OverrideFrom(group, index));
+        let group_selectors = |group| {
+            ShardIndex::all().map(move |index| StripeSelector::OverridesOfSlot(group, index))
+        };
         let mut row_scan = RowScan::new(
             metadata,
             placement_group_ids

@@ -3,7 +3,7 @@
 mod table;
 
 use super::ScrubConfig;
-use super::progress::{Counters, Finding};
+use super::progress::{Finding, ScrubCounters};
 use super::state::{Phase, STATE_KEY, ScrubState};
 use crate::rate_limiter::RateLimiter;
 use crate::store::{DiskStore, ShardKey, StoredCopy};
@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 /// Number of shard copies that are listed from the shard index at a time.
-const PAGE_COPIES: usize = 256;
+const COPIES_PER_PAGE: usize = 256;
 /// A cycle is paced to finish within this fraction (numerator, denominator) of the configured scrub
 /// period, which leaves slack for delays.
 const CYCLE_TIME_FRACTION: (u64, u64) = (4, 5);
@@ -55,7 +55,7 @@ enum ScrubError {
 pub(super) struct Scrubber {
     store: Arc<DiskStore<Buffer>>,
     metadata: Metadata,
-    counters: Arc<Counters>,
+    counters: Arc<ScrubCounters>,
     config: ScrubConfig,
     request_number_receiver: watch::Receiver<u64>,
     state: ScrubState,
@@ -79,7 +79,7 @@ impl Scrubber {
         store: Arc<DiskStore<Buffer>>,
         metadata: Metadata,
         config: ScrubConfig,
-        counters: Arc<Counters>,
+        counters: Arc<ScrubCounters>,
         latest_request_number: watch::Receiver<u64>,
     ) -> Self {
         let (state, now) = (ScrubState::default(), Instant::now());
@@ -122,7 +122,7 @@ impl Scrubber {
             let latest_request_number = *self.request_number_receiver.borrow();
             if self
                 .state
-                .is_due(self.store.id(), latest_request_number, self.config.cycle)
+                .is_cycle_due(self.store.id(), latest_request_number, self.config.cycle)
             {
                 tracing::info!(target_id = %self.store.id(), request = latest_request_number, "scrub started");
                 self.state
@@ -160,7 +160,7 @@ impl Scrubber {
         self.wait_for_repair().await;
         let page = self
             .store
-            .run_blocking(move |store| store.copies(cursor, PAGE_COPIES))
+            .run_blocking(move |store| store.copies(cursor, COPIES_PER_PAGE))
             .await??;
         let limiter = RateLimiter::new(self.bytes_per_second());
         let sequence_limit = self.state.sequence_limit;
@@ -171,17 +171,17 @@ impl Scrubber {
             .into_iter()
             .filter(|copy| copy.sequence < sequence_limit)
         {
-            let previous_request_count = self.store.request_count();
+            let disk_requests_before_pause = self.store.request_count();
             limiter.acquire(record_bytes as usize).await;
             if *self.request_number_receiver.borrow() > self.state.request_number {
                 return Ok(());
             }
             let started_at = Instant::now();
-            self.verify(key).await?;
+            self.verify_copy(key).await?;
             self.state.bytes_read += record_bytes;
             self.state.phase = Phase::VerifyCopies(Some(key));
             self.publish_progress();
-            if self.store.request_count() != previous_request_count {
+            if self.store.request_count() != disk_requests_before_pause {
                 sleep((started_at.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX)).await;
             }
         }
@@ -192,13 +192,13 @@ impl Scrubber {
         Ok(())
     }
 
-    async fn verify(&self, key: ShardKey) -> Result<(), ScrubError> {
+    async fn verify_copy(&self, key: ShardKey) -> Result<(), ScrubError> {
         match self.store.verify_async(key).await {
             Ok(()) => self.counters.record_intact(self.store.id()),
             // The shard was deleted after it was listed.
             Err(ShardError::NotFound) => {}
             Err(ShardError::Damaged) => self.report_finding(&key, Finding::Damaged),
-            Err(ShardError::Disk) => self.report_finding(&key, Finding::Unreadable),
+            Err(ShardError::DiskIo) => self.report_finding(&key, Finding::Unreadable),
             Err(error) => return Err(error.into()),
         }
         Ok(())
@@ -263,7 +263,11 @@ impl Scrubber {
     /// otherwise the rate needed to finish on time.
     fn bytes_per_second(&self) -> u64 {
         let max_rate = self.config.bytes_per_second;
-        let Some(cycle_period) = self.config.cycle.filter(|_| !self.state.is_requested()) else {
+        let Some(cycle_period) = self
+            .config
+            .cycle
+            .filter(|_| !self.state.is_operator_requested())
+        else {
             return max_rate;
         };
         let budget_s =

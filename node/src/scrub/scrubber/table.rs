@@ -19,7 +19,7 @@ pub(super) struct TableScan {
     rows: RowScan,
     /// Shards that the last page of rows places on this disk but that its index lacks.
     /// `confirm_missing` has not checked them yet.
-    missing_keys: Vec<ShardKey>,
+    unconfirmed_missing_keys: Vec<ShardKey>,
 }
 
 impl Scrubber {
@@ -34,7 +34,7 @@ impl Scrubber {
                     stripe_selectors(&*self.metadata.refresh_map().await?, self.store.id());
                 TableScan {
                     rows: RowScan::new(&self.metadata, selectors, ScanFallback::All),
-                    missing_keys: Vec::new(),
+                    unconfirmed_missing_keys: Vec::new(),
                 }
             }
         };
@@ -52,7 +52,7 @@ impl Scrubber {
     }
 
     async fn compare_page(&self, scan: &mut TableScan) -> Result<bool, ScrubError> {
-        if scan.missing_keys.is_empty() {
+        if scan.unconfirmed_missing_keys.is_empty() {
             let Some(page) = scan.rows.next_page().await? else {
                 return Ok(true);
             };
@@ -61,14 +61,14 @@ impl Scrubber {
                 .iter()
                 .flat_map(|row| expected_shards(&map, row, disk_id))
                 .collect();
-            scan.missing_keys = self
+            scan.unconfirmed_missing_keys = self
                 .store
                 .run_blocking(|store| store.find_missing(expected_keys))
                 .await??;
         }
-        if !scan.missing_keys.is_empty() {
-            self.confirm_missing(&scan.missing_keys).await?;
-            scan.missing_keys.clear();
+        if !scan.unconfirmed_missing_keys.is_empty() {
+            self.confirm_missing(&scan.unconfirmed_missing_keys).await?;
+            scan.unconfirmed_missing_keys.clear();
         }
         Ok(false)
     }
@@ -111,13 +111,13 @@ fn stripe_selectors(map: &ClusterMap, disk_id: DiskId) -> Vec<StripeSelector> {
     let groups = groups.filter(|(_, group)| group.slots.iter().any(|slot| slot.disk == disk_id));
     groups
         .map(|(group, _)| StripeSelector::Group(group))
-        .chain([StripeSelector::OverrideOn(disk_id)])
+        .chain([StripeSelector::OverridesToDisk(disk_id)])
         .collect()
 }
 
 /// Returns the shards of a stripe that must be on the disk.
 fn expected_shards(map: &ClusterMap, row: &StripeRow, disk_id: DiskId) -> Vec<ShardKey> {
-    let is_local = |index: &ShardIndex| match row.override_for(*index) {
+    let is_on_this_disk = |index: &ShardIndex| match row.override_for(*index) {
         Some(override_disk) => override_disk == disk_id,
         None => map
             .placement_group(row.group)
@@ -129,7 +129,10 @@ fn expected_shards(map: &ClusterMap, row: &StripeRow, disk_id: DiskId) -> Vec<Sh
         index,
         digest: row.digests[index.get()],
     };
-    row.shards().filter(is_local).map(to_shard_key).collect()
+    row.shards()
+        .filter(is_on_this_disk)
+        .map(to_shard_key)
+        .collect()
 }
 
 #[cfg(test)]
@@ -189,11 +192,11 @@ mod tests {
         let group_selector = StripeSelector::Group(PlacementGroupId(0));
         assert_eq!(
             stripe_selectors(&map, DiskId(4)),
-            [group_selector, StripeSelector::OverrideOn(DiskId(4))]
+            [group_selector, StripeSelector::OverridesToDisk(DiskId(4))]
         );
         assert_eq!(
             stripe_selectors(&map, DiskId(14)),
-            [StripeSelector::OverrideOn(DiskId(14))]
+            [StripeSelector::OverridesToDisk(DiskId(14))]
         );
     }
 }

@@ -14,15 +14,15 @@ use std::sync::atomic::Ordering;
 use tenfour_rdma::{Buffer, Remote};
 use tenfour_types::Wire as _;
 use tenfour_types::shard_service::{
-    BlockRange, FETCH_MANY_BYTES_MAX, FETCH_MANY_RANGES_MAX, FromNode, ShardError, ShardTable,
+    BlockRange, FETCH_MANY_BYTES_MAX, FETCH_MANY_RANGES_MAX, FromNode, ShardChecksums, ShardError,
 };
 
 /// A `FetchMany` request whose reads are in progress.
-struct PendingBatch {
+struct PendingFetchMany {
     request_id: u32,
     destination: Remote,
     memory: Buffer,
-    results: Vec<Result<ShardTable, ShardError>>,
+    results: Vec<Result<ShardChecksums, ShardError>>,
     remaining_count: usize,
     response: PendingResponse,
 }
@@ -30,7 +30,7 @@ struct PendingBatch {
 /// Records the result of the range at `position`, whose data belongs at `offset` of the batch's
 /// memory. The last result completes the batch.
 fn complete_range(
-    pending_batch: &Mutex<Option<PendingBatch>>,
+    pending_batch: &Mutex<Option<PendingFetchMany>>,
     (position, offset): (usize, usize),
     result: Result<FetchedBlocks<Buffer>, ShardError>,
 ) {
@@ -39,9 +39,14 @@ fn complete_range(
         return;
     };
     let result = result.and_then(|fetched| {
-        let blocks = fetched.memory.get(fetched.range).ok_or(ShardError::Disk)?;
+        let blocks = fetched
+            .memory
+            .get(fetched.range)
+            .ok_or(ShardError::DiskIo)?;
         let destination = batch.memory.get_mut(offset..offset + blocks.len());
-        destination.ok_or(ShardError::Disk)?.copy_from_slice(blocks);
+        destination
+            .ok_or(ShardError::DiskIo)?
+            .copy_from_slice(blocks);
         Ok(fetched.table)
     });
     if let Some(entry) = batch.results.get_mut(position) {
@@ -85,7 +90,7 @@ impl Session {
             return self.send(&FromNode::FetchedMany { request, results }).await;
         };
         self.fetches_in_flight.fetch_add(1, Ordering::Relaxed);
-        let batch = Arc::new(Mutex::new(Some(PendingBatch {
+        let batch = Arc::new(Mutex::new(Some(PendingFetchMany {
             request_id,
             destination,
             memory,
@@ -140,7 +145,7 @@ impl Session {
         request: u32,
         destination: Remote,
         memory: Buffer,
-        results: Vec<Result<ShardTable, ShardError>>,
+        results: Vec<Result<ShardChecksums, ShardError>>,
     ) -> Result<(), SessionError> {
         self.fetches_in_flight.fetch_sub(1, Ordering::Relaxed);
         let message = FromNode::FetchedMany { request, results }.to_bytes();

@@ -9,7 +9,7 @@
 
 use super::Appender;
 use crate::disk::Disk;
-use crate::store::index::{Gap, IndexRow};
+use crate::store::index::{IndexRow, UnindexedRange};
 use crate::store::record::{RecordMemory, Tombstone};
 use crate::store::redo::RedoChanges;
 use crate::store::scan::ScannedRecord;
@@ -20,11 +20,11 @@ use tenfour_types::shard_service::ShardError;
 /// Records scanned from one segment, in order.
 pub(in crate::store) struct BackfillBatch {
     /// The index's gap when the records were scanned.
-    pub(in crate::store) gap: Gap,
+    pub(in crate::store) gap: UnindexedRange,
     /// The index's generation when the records were scanned.
     pub(in crate::store) generation: u64,
     /// The gap that remains once the records are applied.
-    pub(in crate::store) remaining_gap: Option<Gap>,
+    pub(in crate::store) remaining_gap: Option<UnindexedRange>,
     pub(in crate::store) segment: u32,
     pub(in crate::store) records: Vec<ScannedRecord>,
 }
@@ -84,7 +84,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
 }
 
 /// Returns whether the record at `row` was written after the end of the gap.
-fn was_written_after_gap<F>(state: &State<F>, gap: &Gap, row: &IndexRow) -> bool {
+fn was_written_after_gap<F>(state: &State<F>, gap: &UnindexedRange, row: &IndexRow) -> bool {
     let segment_order = state
         .segments
         .get(&row.segment)

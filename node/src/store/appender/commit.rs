@@ -139,7 +139,7 @@ impl<F, M: RecordMemory> Batch<F, M> {
             // allocated.
             Err(error) => {
                 shared.health.poison("writing records", &error);
-                Err(self.fail(ShardError::DiskOut))
+                Err(self.fail(ShardError::DiskOutOfService))
             }
         }
     }
@@ -171,7 +171,7 @@ impl<F, M: RecordMemory> WrittenBatch<F, M> {
             && let Err(error) = flush_with_metrics(engine, position.file.as_ref(), shared)
         {
             shared.health.poison("flushing records", &error);
-            return Err(self.0.fail(ShardError::DiskOut));
+            return Err(self.0.fail(ShardError::DiskOutOfService));
         }
         Ok(FlushedBatch(self.0))
     }
@@ -192,7 +192,7 @@ impl<F, M: RecordMemory> FlushedBatch<F, M> {
                 .poison("checking the disk's directory", &reason);
         }
         if shared.health.is_poisoned() {
-            return Err(self.0.fail(ShardError::DiskOut));
+            return Err(self.0.fail(ShardError::DiskOutOfService));
         }
         let index_updates = self
             .0
@@ -271,7 +271,7 @@ pub(in crate::store) fn write_durably<D: Disk>(
             .poison("checking the disk's directory", &reason);
     }
     if shared.health.is_poisoned() {
-        Err(ShardError::DiskOut)
+        Err(ShardError::DiskOutOfService)
     } else {
         Ok(Durable(()))
     }

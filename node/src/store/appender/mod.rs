@@ -13,13 +13,13 @@ pub(super) mod commit;
 mod moves;
 
 pub(super) use backfill::BackfillBatch;
-pub(super) use moves::{MoveBatch, MovedRecord};
+pub(super) use moves::{MoveBatch, RecordToMove};
 
 use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, Engine};
 use crate::store::index::{IndexRow, ROWS_IN_MEMORY_MAX};
 use crate::store::queue::Queue;
 use crate::store::record::{
-    RecordMemory, ShardKey, TOMBSTONES_MAX, Tombstone, VerifiedRecord, encode_tombstones,
+    RecordMemory, ShardKey, TOMBSTONES_PER_RECORD_MAX, Tombstone, VerifiedRecord, encode_tombstones,
 };
 use crate::store::segment::FIRST_RECORD_OFFSET;
 use crate::store::shared::Shared;
@@ -178,7 +178,8 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             return batch;
         }
         let lookup_result = self.shared.locate_indexed(&key);
-        if let Err(error @ (ShardError::DiskOut | ShardError::Overloaded)) = lookup_result {
+        if let Err(error @ (ShardError::DiskOutOfService | ShardError::Overloaded)) = lookup_result
+        {
             callback(StoreOutcome {
                 memory: record.into_memory(),
                 result: Err(error),
@@ -213,7 +214,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             payload_bytes: record.header().payload_bytes,
             sequence: stamp.sequence,
         };
-        if record.stamp(stamp) {
+        if record.write_stamp(stamp) {
             batch.add(record, row, replaced_row, callback);
         } else {
             callback(StoreOutcome {
@@ -237,7 +238,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         }
         loop {
             if self.shared.health.is_poisoned() {
-                return (batch, Err(ShardError::DiskOut));
+                return (batch, Err(ShardError::DiskOutOfService));
             }
             // Fail instead of waiting: the index rebuild cannot start until this append has ended.
             if self.shared.index.is_broken() {
@@ -287,7 +288,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                     let Shared { health, space, .. } = &*self.shared;
                     health
                         .timers
-                        .waits
+                        .space_waits
                         .time(|| space.wait_for_space(requested_bytes, purpose));
                 }
             }
@@ -305,7 +306,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             return;
         }
         if self.shared.health.is_poisoned() {
-            return batch.fail(ShardError::DiskOut).send_errors();
+            return batch.fail(ShardError::DiskOutOfService).send_errors();
         }
         let shared = Arc::clone(&self.shared);
         let result = batch
@@ -344,7 +345,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
     /// Deletes shard copies: first writes durable tombstones, then removes the index rows.
     fn delete(&mut self, keys: &[ShardKey]) -> Result<Durable, ShardError> {
         if self.shared.health.is_poisoned() {
-            return Err(ShardError::DiskOut);
+            return Err(ShardError::DiskOutOfService);
         }
         // During an index rebuild, the delete would miss copies that are not indexed yet, and those
         // would reappear.
@@ -381,7 +382,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         for key in keys {
             self.shared.index.take_damage_mark(key);
         }
-        durability_proof.ok_or(ShardError::DiskOut)
+        durability_proof.ok_or(ShardError::DiskOutOfService)
     }
 
     /// Zeroes the headers of the torn records that recovery found. Must run before anything is
@@ -435,13 +436,13 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         purpose: AllocationPurpose,
     ) -> Result<Durable, ShardError> {
         let mut records: Vec<AlignedBuffer> = tombstones
-            .chunks(TOMBSTONES_MAX)
+            .chunks(TOMBSTONES_PER_RECORD_MAX)
             .map(encode_tombstones)
             .collect();
         let total_bytes = (records.len() * BLOCK_BYTES) as u32;
         let (batch, allocation) = self.allocate(Batch::new(), total_bytes, purpose);
         let (segment_number, _, first_stamp) = allocation?;
-        let position = batch.position.ok_or(ShardError::DiskOut)?;
+        let position = batch.position.ok_or(ShardError::DiskOutOfService)?;
         let offsets = (first_stamp.offset..).step_by(BLOCK_BYTES);
         for ((sequence, offset), record) in (first_stamp.sequence..).zip(offsets).zip(&mut records)
         {
@@ -454,7 +455,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             })
             .write(crc64, record)
             {
-                return Err(ShardError::DiskOut);
+                return Err(ShardError::DiskOutOfService);
             }
         }
         self.next_sequence = first_stamp.sequence + records.len() as u64;

@@ -16,7 +16,7 @@ use tenfour_types::record::Stamp;
 use tenfour_types::shard_service::ShardError;
 
 /// A verified record that is to be moved, and the index row of its current location.
-pub(in crate::store) struct MovedRecord {
+pub(in crate::store) struct RecordToMove {
     pub(in crate::store) row: IndexRow,
     pub(in crate::store) record: VerifiedRecord<AlignedBuffer>,
 }
@@ -25,7 +25,7 @@ pub(in crate::store) struct MovedRecord {
 #[derive(Default)]
 pub(in crate::store) struct MoveBatch {
     /// The records' total size must fit in one segment.
-    pub(in crate::store) records: Vec<MovedRecord>,
+    pub(in crate::store) records: Vec<RecordToMove>,
     /// Tombstones for the old copies of records that earlier batches moved, and still needed
     /// tombstones from the segment that is being emptied.
     pub(in crate::store) tombstones: Vec<Tombstone>,
@@ -52,7 +52,10 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         Ok(old_copy_tombstones)
     }
 
-    fn move_records(&mut self, candidates: Vec<MovedRecord>) -> Result<Vec<Tombstone>, ShardError> {
+    fn move_records(
+        &mut self,
+        candidates: Vec<RecordToMove>,
+    ) -> Result<Vec<Tombstone>, ShardError> {
         let mut records = Vec::with_capacity(candidates.len());
         for candidate in candidates {
             // Skip records that were deleted or stored again since they were read.
@@ -67,16 +70,17 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         if records.is_empty() {
             return Ok(Vec::new());
         }
-        let (batch, allocation) = self.allocate(Batch::new(), total_bytes, AllocationPurpose::Move);
+        let (batch, allocation) =
+            self.allocate(Batch::new(), total_bytes, AllocationPurpose::MovedShard);
         let (segment_number, mut offset, first_stamp) = allocation?;
-        let position = batch.position.ok_or(ShardError::DiskOut)?;
+        let position = batch.position.ok_or(ShardError::DiskOutOfService)?;
         let mut index_updates = Vec::with_capacity(records.len());
         for (sequence, candidate) in (first_stamp.sequence..).zip(&mut records) {
             let (key, record_bytes) = (
                 candidate.record.key(),
                 candidate.record.bytes().len() as u32,
             );
-            if !candidate.record.stamp(Stamp {
+            if !candidate.record.write_stamp(Stamp {
                 sequence,
                 record_bytes,
                 offset,

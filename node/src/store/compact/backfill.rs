@@ -11,7 +11,7 @@ use super::Compactor;
 use crate::disk::Disk;
 use crate::store::appender::{AppendJob, BackfillBatch};
 use crate::store::errors::is_out_of_descriptors;
-use crate::store::index::{Gap, ROWS_BEFORE_CHECKPOINT};
+use crate::store::index::{ROWS_BEFORE_CHECKPOINT, UnindexedRange};
 use crate::store::queue::Queue;
 use crate::store::record::{RecordMemory, ShardKey, Tombstone};
 use crate::store::scan::{Entry, ScannedRecord, SegmentScanner};
@@ -44,13 +44,13 @@ type AppendQueue<M> = Queue<AppendJob<M>>;
 impl<D: Disk, M: RecordMemory> Compactor<D, M> {
     /// Scans until the index is complete or an error occurs.
     pub(super) fn backfill(&mut self) {
-        if let Err(error) = self.scan_gap() {
+        if let Err(error) = self.scan_unindexed_segments() {
             tracing::debug!(%error, "failed to rebuild the disk's shard index; will retry");
             sleep_unless_stopping(&self.shared, RETRY_INTERVAL);
         }
     }
 
-    fn scan_gap(&mut self) -> Result<(), ShardError> {
+    fn scan_unindexed_segments(&mut self) -> Result<(), ShardError> {
         // This empty job completes only after the appender has erased the torn records.
         submit_backfill_batch(&self.queue, None)?;
         let (unindexed_segments, index_generation) = {
@@ -88,7 +88,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
                 self.shared
                     .health
                     .poison("rebuilding the index", &"too many segments are unreadable");
-                return Err(ShardError::DiskOut);
+                return Err(ShardError::DiskOutOfService);
             }
             self.shared.rebuild_progress.record_segment_scanned();
         }
@@ -112,7 +112,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
     /// range of the log), so that it is scanned again, unless this is the last attempt.
     fn backfill_segment(
         &mut self,
-        (gap, index_generation): (Gap, u64),
+        (gap, index_generation): (UnindexedRange, u64),
         header: &SegmentHeader,
         is_last_attempt: bool,
     ) -> Result<SegmentScanOutcome, ShardError> {
@@ -130,7 +130,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
                 return ShardError::Overloaded;
             }
             shared.health.poison("rebuilding the index", &error);
-            ShardError::DiskOut
+            ShardError::DiskOutOfService
         })?;
         let mut scanner = SegmentScanner::new(
             engine,
@@ -140,7 +140,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             FIRST_RECORD_OFFSET,
             false,
         );
-        let mut throttle = Throttle::new(shared);
+        let mut throttle = BackfillThrottle::new(shared);
         loop {
             // Records past the gap's end were written later, and may not be durable yet.
             let is_in_gap = |record: &ScannedRecord| {
@@ -151,7 +151,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
                 shared
                     .rebuild_progress
                     .record_step()
-                    .map_err(|_| ShardError::DiskOut)?;
+                    .map_err(|_| ShardError::DiskOutOfService)?;
                 let Some(record) = scanner.next_record().filter(is_in_gap) else {
                     is_at_end = true;
                     break;
@@ -204,21 +204,21 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
 /// The result of scanning a segment.
 struct SegmentScanOutcome {
     /// The index's gap after the scan.
-    remaining_gap: Option<Gap>,
+    remaining_gap: Option<UnindexedRange>,
     has_unreadable_blocks: bool,
 }
 
 /// Pauses the scan regularly, so that foreground requests get most of the disk's time.
-struct Throttle {
+struct BackfillThrottle {
     slice_started_at: Instant,
-    initial_request_count: u64,
+    request_count_at_slice_start: u64,
 }
 
-impl Throttle {
+impl BackfillThrottle {
     fn new<D: Disk>(shared: &Shared<D>) -> Self {
         Self {
             slice_started_at: Instant::now(),
-            initial_request_count: shared.health.request_count.load(Ordering::Relaxed),
+            request_count_at_slice_start: shared.health.request_count.load(Ordering::Relaxed),
         }
     }
 
@@ -226,7 +226,9 @@ impl Throttle {
     fn yield_if_busy<D: Disk>(&mut self, shared: &Shared<D>) {
         let elapsed = self.slice_started_at.elapsed();
         if elapsed >= TIME_SLICE {
-            if shared.health.request_count.load(Ordering::Relaxed) != self.initial_request_count {
+            if shared.health.request_count.load(Ordering::Relaxed)
+                != self.request_count_at_slice_start
+            {
                 sleep_unless_stopping(shared, (elapsed * PAUSE_FACTOR).min(PAUSE_MAX));
             }
             *self = Self::new(shared);
@@ -236,7 +238,7 @@ impl Throttle {
 
 /// Returns the shard keys that a record refers to.
 fn record_keys(record: &ScannedRecord) -> Vec<ShardKey> {
-    match &record.entry {
+    match &record.content {
         Entry::Shard(shard) => vec![ShardKey::from(shard)],
         Entry::Tombstones(tombstones) => tombstones.iter().map(|tombstone| tombstone.key).collect(),
         Entry::Torn(_) => Vec::new(),
@@ -252,7 +254,7 @@ fn submit_backfill_batch<M: RecordMemory>(
     queue
         .push_background(AppendJob::Backfill(batch, sender))
         .map_err(|_| ShardError::Overloaded)?;
-    receiver.recv().map_err(|_| ShardError::DiskOut)?
+    receiver.recv().map_err(|_| ShardError::DiskOutOfService)?
 }
 
 fn sleep_unless_stopping<D: Disk>(shared: &Shared<D>, duration: Duration) {

@@ -21,7 +21,7 @@ pub struct StoredCopy {
 
 /// One page of a disk's shard copies.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Page {
+pub struct CopyPage {
     /// Sorted by key. May be empty even if more pages follow.
     pub copies: Vec<StoredCopy>,
     /// The key after which the next page starts; `None` on the last page.
@@ -34,7 +34,7 @@ impl Index {
         &self,
         cursor: Option<ShardKey>,
         limit: usize,
-    ) -> Result<Page, fjall::Error> {
+    ) -> Result<CopyPage, fjall::Error> {
         loop {
             let checkpoint_count = self.checkpoint_count();
             let page = self.read_page_once(cursor, limit)?;
@@ -47,7 +47,11 @@ impl Index {
         }
     }
 
-    fn read_page_once(&self, cursor: Option<ShardKey>, limit: usize) -> Result<Page, fjall::Error> {
+    fn read_page_once(
+        &self,
+        cursor: Option<ShardKey>,
+        limit: usize,
+    ) -> Result<CopyPage, fjall::Error> {
         let checkpointed_rows = self.checkpointed_rows(cursor, limit)?;
         let mut next_cursor = checkpointed_rows
             .last()
@@ -89,7 +93,7 @@ impl Index {
             record_bytes: record_bytes(row.payload_bytes as usize) as u64,
             sequence: row.sequence,
         };
-        Ok(Page {
+        Ok(CopyPage {
             copies: rows.into_iter().take(limit).map(to_stored_copy).collect(),
             next: next_cursor,
         })
@@ -99,7 +103,7 @@ impl Index {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::index::{CheckpointMeta, Position};
+    use crate::store::index::{CheckpointMeta, LogPosition};
     use std::sync::atomic::{AtomicBool, Ordering};
     use tenfour_types::{Digest, LeaseId, MetaGroupId, ShardIndex, StripeId};
 
@@ -124,7 +128,7 @@ mod tests {
         });
         let write_checkpoint = || {
             let frozen_rows = index
-                .freeze(Position::default(), CheckpointMeta::default)
+                .freeze(LogPosition::default(), CheckpointMeta::default)
                 .unwrap();
             index.write(&frozen_rows).unwrap();
         };

@@ -167,7 +167,7 @@ impl IndexFiles {
     }
 
     /// Reads every row, to detect corruption.
-    pub(super) fn read_all(&self) -> Result<(), fjall::Error> {
+    pub(super) fn check_readable(&self) -> Result<(), fjall::Error> {
         self.with_database(|db| {
             [&db.rows_keyspace, &db.meta_keyspace]
                 .into_iter()

@@ -8,7 +8,7 @@ const FORMAT_VERSION: u8 = 1;
 /// decode this version, so they rebuild the index. That is intended: they would start segment
 /// generations without recording them, which would leave the checkpointed headers out of date.
 const VERSION_WITH_HEADERS: u8 = 2;
-/// Format version of checkpoints that include a [`Gap`]. Older releases cannot decode this version
+/// Format version of checkpoints that include a [`UnindexedRange`]. Older releases cannot decode this version
 /// either, and rebuild the index. Otherwise they would treat the unscanned segments as having no
 /// live records.
 const VERSION_WITH_GAP: u8 = 3;
@@ -27,7 +27,7 @@ pub struct IndexRow {
 /// A position in a disk's log. In a checkpoint, all records before this position are indexed in the
 /// on-disk database (fjall).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-pub(in crate::store) struct Position {
+pub(in crate::store) struct LogPosition {
     /// The order (sequence number) of the segment's generation. Segment files are recycled, and
     /// each use of one is a generation. A disk numbers its generations in the order in which it
     /// writes them.
@@ -41,7 +41,7 @@ pub(in crate::store) struct Position {
 /// The part of the log that an index rebuild has not scanned yet: a range of segment generations,
 /// which are scanned in order. The first generation may be partly indexed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::store) struct Gap {
+pub(in crate::store) struct UnindexedRange {
     /// Order of the first unindexed generation.
     pub(in crate::store) first_order: u64,
     /// Order of the last unindexed generation.
@@ -51,7 +51,7 @@ pub(in crate::store) struct Gap {
     pub(in crate::store) end_offset: u32,
 }
 
-impl Gap {
+impl UnindexedRange {
     /// Returns whether the generation with this order may have unindexed records.
     pub(in crate::store) fn contains(&self, order: u64) -> bool {
         (self.first_order..=self.last_order).contains(&order)
@@ -69,7 +69,7 @@ impl Gap {
 /// Count and size of a segment's live records.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(in crate::store) struct LiveStats {
-    pub(in crate::store) order: u64,
+    pub(in crate::store) generation_order: u64,
     pub(in crate::store) records: u64,
     pub(in crate::store) bytes: u64,
 }
@@ -79,13 +79,13 @@ pub(in crate::store) struct LiveStats {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::store) struct Checkpoint {
     pub(in crate::store) disk_generation: u64,
-    pub(in crate::store) position: Position,
+    pub(in crate::store) position: LogPosition,
     /// The segment summaries include the header of every generation whose order is below this
     /// value. `None` if they include no headers, which is the case while the cluster's feature
     /// level still allows an older release to open the disk.
     pub(in crate::store) headers_below_order: Option<u64>,
     /// The unindexed part of the log before `position`.
-    pub(in crate::store) gap: Option<Gap>,
+    pub(in crate::store) gap: Option<UnindexedRange>,
 }
 
 /// A checkpoint's summary of one segment.
@@ -94,7 +94,7 @@ pub(in crate::store) struct SegmentSummary {
     pub(in crate::store) segment: u32,
     pub(in crate::store) live_stats: LiveStats,
     pub(in crate::store) header: Option<SegmentHeader>,
-    pub(in crate::store) tombstoned_generations: Vec<u64>,
+    pub(in crate::store) generations_referenced_by_tombstones: Vec<u64>,
 }
 
 /// The contents of a checkpoint other than its rows.
@@ -105,7 +105,7 @@ pub(in crate::store) struct CheckpointMeta {
     /// As in [`Checkpoint`].
     pub(in crate::store) headers_below_order: Option<u64>,
     /// As in [`Checkpoint`].
-    pub(in crate::store) gap: Option<Gap>,
+    pub(in crate::store) gap: Option<UnindexedRange>,
 }
 
 impl IndexRow {
@@ -167,7 +167,7 @@ impl Checkpoint {
                     .iter()
                     .flat_map(|order| order.to_le_bytes()),
             ),
-            Some(Gap {
+            Some(UnindexedRange {
                 first_order,
                 last_order,
                 end_offset,
@@ -188,7 +188,7 @@ impl Checkpoint {
         let disk_generation = u64::from_le_bytes(fields.take()?);
         let order = u64::from_le_bytes(fields.take()?);
         let offset = u32::from_le_bytes(fields.take()?);
-        let position = Position {
+        let position = LogPosition {
             order,
             offset,
             next_sequence: u64::from_le_bytes(fields.take()?),
@@ -209,7 +209,7 @@ impl Checkpoint {
                 );
                 (
                     headers_below_order,
-                    Some(Gap {
+                    Some(UnindexedRange {
                         first_order,
                         last_order,
                         end_offset: u32::from_le_bytes(fields.take()?),
@@ -230,7 +230,7 @@ impl Checkpoint {
 impl SegmentSummary {
     pub(in crate::store) fn to_bytes(&self) -> Vec<u8> {
         let LiveStats {
-            order,
+            generation_order: order,
             records,
             bytes,
         } = self.live_stats;
@@ -238,7 +238,10 @@ impl SegmentSummary {
             Some(header) => [&[VERSION_WITH_HEADERS][..], &header.to_bytes()].concat(),
             None => [&[FORMAT_VERSION][..], &order.to_le_bytes()].concat(),
         };
-        for number in [records, bytes].iter().chain(&self.tombstoned_generations) {
+        for number in [records, bytes]
+            .iter()
+            .chain(&self.generations_referenced_by_tombstones)
+        {
             out.extend_from_slice(&number.to_le_bytes());
         }
         out
@@ -257,7 +260,7 @@ impl SegmentSummary {
         };
         let mut next_u64 = || fields.take().map(u64::from_le_bytes);
         let live_stats = LiveStats {
-            order,
+            generation_order: order,
             records: next_u64()?,
             bytes: next_u64()?,
         };
@@ -265,7 +268,7 @@ impl SegmentSummary {
             segment: segment_number,
             live_stats,
             header,
-            tombstoned_generations: std::iter::from_fn(next_u64).collect(),
+            generations_referenced_by_tombstones: std::iter::from_fn(next_u64).collect(),
         })
     }
 }
@@ -276,12 +279,12 @@ mod tests {
 
     #[test]
     fn checkpoint_round_trips_and_truncated_gap_is_rejected() {
-        let position = Position {
+        let position = LogPosition {
             order: 9,
             offset: 4096,
             next_sequence: 77,
         };
-        let gap = Gap {
+        let gap = UnindexedRange {
             first_order: 3,
             last_order: 8,
             end_offset: 12_288,
@@ -311,7 +314,7 @@ mod tests {
 
     #[test]
     fn gap_ends_with_its_last_segment() {
-        let gap = Gap {
+        let gap = UnindexedRange {
             first_order: 3,
             last_order: 5,
             end_offset: 4096,
@@ -319,7 +322,7 @@ mod tests {
         assert!(!gap.contains(2) && gap.contains(3) && gap.contains(5) && !gap.contains(6));
         assert_eq!(
             gap.remaining_after(3),
-            Some(Gap {
+            Some(UnindexedRange {
                 first_order: 4,
                 ..gap
             })

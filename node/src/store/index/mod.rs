@@ -30,11 +30,11 @@ mod copies;
 mod files;
 mod format;
 
-pub use copies::{Page, StoredCopy};
+pub use copies::{CopyPage, StoredCopy};
 #[cfg(any(test, feature = "fuzzing"))]
 pub(super) use format::Checkpoint;
 pub use format::IndexRow;
-pub(super) use format::{CheckpointMeta, Gap, LiveStats, Position, SegmentSummary};
+pub(super) use format::{CheckpointMeta, LiveStats, LogPosition, SegmentSummary, UnindexedRange};
 
 use crate::store::errors::is_out_of_descriptors;
 use crate::store::record::ShardKey;
@@ -57,28 +57,28 @@ const DAMAGED_SHARDS_MAX: usize = 64 << 10;
 
 /// Maximum number of leftover `.damaged-N` directories, which hold discarded indexes that could not
 /// be removed.
-const DAMAGED_INDEXES_MAX: u32 = 8;
+const DISCARDED_INDEX_DIRS_MAX: u32 = 8;
 
 /// Logged, with the reason, when an index must be rebuilt.
 pub(super) const REBUILD_MESSAGE: &str = "the disk's shard index is damaged or missing; rebuilding it from the disk's segment files, with no loss of \
      data";
 
-pub(super) type Rows = HashMap<ShardKey, Option<IndexRow>>;
+pub(super) type RowChanges = HashMap<ShardKey, Option<IndexRow>>;
 
 #[derive(Default)]
-struct MemoryLayers {
-    recent_rows: Rows,
-    frozen_rows: Option<Arc<Rows>>,
+struct InMemoryRows {
+    recent_rows: RowChanges,
+    frozen_rows: Option<Arc<RowChanges>>,
     /// Number of checkpoints written.
     checkpoint_count: u64,
     /// The log position of the last checkpoint that is known to be on disk.
-    checkpointed_position: Option<Position>,
+    checkpointed_position: Option<LogPosition>,
 }
 
 /// An immutable set of rows waiting to be written to fjall, with the rest of their checkpoint.
 pub(super) struct FrozenRows {
-    pub(super) rows: Arc<Rows>,
-    pub(super) position: Position,
+    pub(super) rows: Arc<RowChanges>,
+    pub(super) position: LogPosition,
     pub(super) meta: CheckpointMeta,
 }
 
@@ -91,7 +91,7 @@ pub(super) struct Index {
     /// See [`Index::generation`].
     generation: AtomicU64,
     disk_generation: u64,
-    memory_layers: RwLock<MemoryLayers>,
+    memory_layers: RwLock<InMemoryRows>,
     /// Shards whose copy on this disk is damaged or missing. The value is true if a stripe may
     /// still reference the shard, so that it needs repair.
     damaged_shards: Mutex<HashMap<ShardKey, bool>>,
@@ -116,7 +116,7 @@ impl Index {
         disk_generation: u64,
     ) -> Result<Result<Self, RebuildReason>, fjall::Error> {
         let result = Self::open_unchecked(dir, disk_generation)
-            .and_then(|index| Ok((index.matches_disk()?, index)));
+            .and_then(|index| Ok((index.is_usable_for_disk()?, index)));
         match result {
             Ok((true, index)) => Ok(Ok(index)),
             Ok((false, _)) => Ok(Err(RebuildReason::Mismatch)),
@@ -142,9 +142,9 @@ impl Index {
         let checkpoint = files.load_checkpoint()?;
         let checkpointed_position = checkpoint.map(|checkpoint| checkpoint.position);
         let is_partial = checkpoint.is_some_and(|checkpoint| checkpoint.gap.is_some());
-        let memory_layers = RwLock::new(MemoryLayers {
+        let memory_layers = RwLock::new(InMemoryRows {
             checkpointed_position,
-            ..MemoryLayers::default()
+            ..InMemoryRows::default()
         });
         let (files, is_broken, damaged_shards) = (
             RwLock::new(Some(files)),
@@ -180,7 +180,7 @@ impl Index {
     pub(super) fn reopen(&self) -> Result<(), fjall::Error> {
         self.close();
         let files = IndexFiles::open(&self.dir)?;
-        files.read_all()?;
+        files.check_readable()?;
         if files
             .load_checkpoint()?
             .map(|checkpoint| checkpoint.position)
@@ -194,7 +194,7 @@ impl Index {
 
     /// Reads every row, to detect corruption.
     pub(super) fn read_all(&self) -> Result<(), fjall::Error> {
-        self.files()?.read_all()
+        self.files()?.check_readable()
     }
 
     /// Closes the files, leaving only the in-memory rows available.
@@ -245,7 +245,7 @@ impl Index {
 
     /// Marks the index as incomplete, because a rebuild starts or restarts. It stays so until a
     /// checkpoint without a [`Gap`] is written.
-    pub(super) fn start_gap(&self) {
+    pub(super) fn mark_incomplete(&self) {
         self.generation
             .fetch_add(1 + u64::from(self.is_partial()), Ordering::AcqRel);
     }
@@ -255,7 +255,7 @@ impl Index {
     pub(super) fn replace_with(&self, rebuilt_index: Self) {
         let mut memory_layers = self.memory_layers.write();
         let checkpoint_count = memory_layers.checkpoint_count + 1;
-        *memory_layers = MemoryLayers {
+        *memory_layers = InMemoryRows {
             checkpoint_count,
             ..rebuilt_index.memory_layers.into_inner()
         };
@@ -266,7 +266,7 @@ impl Index {
         self.is_broken.store(false, Ordering::Release);
     }
 
-    fn matches_disk(&self) -> Result<bool, fjall::Error> {
+    fn is_usable_for_disk(&self) -> Result<bool, fjall::Error> {
         let files = self.files()?;
         let is_same_disk = files
             .load_checkpoint()?
@@ -338,7 +338,7 @@ impl Index {
     /// rows are still being written.
     pub(super) fn freeze(
         &self,
-        position: Position,
+        position: LogPosition,
         make_meta: impl FnOnce() -> CheckpointMeta,
     ) -> Option<FrozenRows> {
         let mut memory_layers = self.memory_layers.write();
@@ -442,7 +442,7 @@ impl Index {
 /// old index cannot write into the new one. Files that cannot be removed stay under the new name,
 /// and the next call tries again.
 fn discard_index_dir(dir: &Path) -> io::Result<()> {
-    let discard_paths = (1..=DAMAGED_INDEXES_MAX).map(|number| {
+    let discard_paths = (1..=DISCARDED_INDEX_DIRS_MAX).map(|number| {
         let mut discard_name = dir.as_os_str().to_owned();
         discard_name.push(format!(".damaged-{number}"));
         PathBuf::from(discard_name)
@@ -494,14 +494,14 @@ mod tests {
         let index = Index::open(&dir.path().join("index"), 1).unwrap().unwrap();
         let complete_generation = index.generation();
         assert!(index.was_complete_since(complete_generation));
-        index.start_gap();
+        index.mark_incomplete();
         let first_gap_generation = index.generation();
-        index.start_gap();
+        index.mark_incomplete();
         assert!(index.is_partial() && index.generation() != first_gap_generation);
         index
             .write(
                 &index
-                    .freeze(Position::default(), CheckpointMeta::default)
+                    .freeze(LogPosition::default(), CheckpointMeta::default)
                     .unwrap(),
             )
             .unwrap();

@@ -36,8 +36,10 @@ use tenfour_erasure::{crc64, verify_blocks};
 use tenfour_types::DiskId;
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::limits::CRC_BLOCK_BYTES;
-use tenfour_types::record::{RECORD_BYTES_MAX, ShardHeader, Stamp, header_bytes, record_bytes};
-use tenfour_types::shard_service::{ShardError, ShardTable};
+use tenfour_types::record::{
+    RECORD_BYTES_MAX, ShardHeader, Stamp, payload_offset_bytes, record_bytes,
+};
+use tenfour_types::shard_service::{ShardChecksums, ShardError};
 
 /// Maximum number of jobs read concurrently.
 const BATCH_JOBS_MAX: usize = 32;
@@ -64,7 +66,7 @@ pub struct FetchedBlocks<M> {
     /// Position of the requested bytes in `memory`.
     pub range: Range<usize>,
     /// The shard's length and the checksums of its blocks.
-    pub table: ShardTable,
+    pub table: ShardChecksums,
 }
 
 /// Receives the outcome of a fetch. The callback runs once, on a storage thread, so it must only
@@ -134,7 +136,7 @@ struct PendingFetch<F, M> {
 impl<D: Disk, M: RecordMemory> Reader<D, M> {
     pub(super) fn run(mut self) {
         let (mut jobs, mut pending_verifications) = (Vec::new(), VecDeque::new());
-        let mut scratch = None;
+        let mut verify_buffer = None;
         loop {
             let limit = self.batch_size();
             if !pending_verifications.is_empty() {
@@ -173,9 +175,9 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
             // Verifications come from scrub and repair. Run only one per batch, so that a fetch
             // waits for at most one verification.
             if let Some((key, callback)) = pending_verifications.pop_front() {
-                let scratch =
-                    scratch.get_or_insert_with(|| AlignedBuffer::zeroed(RECORD_BYTES_MAX));
-                callback(self.verify(&key, scratch));
+                let verify_buffer =
+                    verify_buffer.get_or_insert_with(|| AlignedBuffer::zeroed(RECORD_BYTES_MAX));
+                callback(self.verify_copy(&key, verify_buffer));
             }
         }
     }
@@ -205,7 +207,7 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
             .map_err(|error| match error.kind() {
                 ErrorKind::NotFound => ShardError::Damaged,
                 _ if is_out_of_descriptors(&error) => ShardError::Overloaded,
-                _ => ShardError::Disk,
+                _ => ShardError::DiskIo,
             })
     }
 
@@ -236,11 +238,11 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
         if reads.is_empty() {
             return;
         }
-        let timing = &self.shared.health.timers;
-        timing.reads.time(|| self.engine.read(&mut reads));
+        let io_timers = &self.shared.health.timers;
+        io_timers.reads.time(|| self.engine.read(&mut reads));
         let mut results = reads
             .into_iter()
-            .map(|read| timing.count_errors(read.result))
+            .map(|read| io_timers.count_errors(read.result))
             .collect::<Vec<_>>()
             .into_iter();
         for fetch in fetches {
@@ -262,7 +264,7 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
             // Mark the copy as damaged only if it was not moved or deleted between the lookup and
             // the read.
             Err(error) if self.shared.locate(&fetch.request.key) == Ok(fetch.row) => {
-                if matches!(error, ShardError::Damaged | ShardError::Disk) {
+                if matches!(error, ShardError::Damaged | ShardError::DiskIo) {
                     tracing::warn!(
                         target_id = %self.disk_id,
                         key = ?fetch.request.key,
@@ -303,7 +305,7 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
     }
 
     /// Verifies the data read for a fetch.
-    fn verify_fetch(&self, fetch: &PendingFetch<D::File, M>) -> Result<ShardTable, ShardError> {
+    fn verify_fetch(&self, fetch: &PendingFetch<D::File, M>) -> Result<ShardChecksums, ShardError> {
         let PendingFetch {
             memory,
             request,
@@ -324,11 +326,15 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
     }
 
     /// Reads and verifies a whole record, retrying once if it moved meanwhile.
-    fn verify(&mut self, key: &ShardKey, scratch: &mut AlignedBuffer) -> Result<(), ShardError> {
+    fn verify_copy(
+        &mut self,
+        key: &ShardKey,
+        scratch: &mut AlignedBuffer,
+    ) -> Result<(), ShardError> {
         let location_before_read = self.shared.locate(key);
-        match self.verify_once(key, scratch) {
+        match self.verify_at_current_location(key, scratch) {
             Err(_) if self.shared.locate(key) != location_before_read => {
-                self.verify_once(key, scratch)
+                self.verify_at_current_location(key, scratch)
             }
             result => result,
         }
@@ -336,19 +342,19 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
 
     /// Verifies a record at its currently indexed location, retrying after I/O errors. Sets or
     /// clears the shard's damage mark accordingly.
-    fn verify_once(
+    fn verify_at_current_location(
         &mut self,
         key: &ShardKey,
         scratch: &mut AlignedBuffer,
     ) -> Result<(), ShardError> {
         if self.shared.health.is_poisoned() {
-            return Err(ShardError::DiskOut);
+            return Err(ShardError::DiskOutOfService);
         }
         let location = self.shared.locate(key);
-        let mut result = self.read_record(key, location, scratch);
+        let mut result = self.read_and_verify_record(key, location, scratch);
         for _ in 1..READ_ATTEMPTS_MAX {
-            if result == Err(ShardError::Disk) {
-                result = self.read_record(key, location, scratch);
+            if result == Err(ShardError::DiskIo) {
+                result = self.read_and_verify_record(key, location, scratch);
             }
         }
         match result {
@@ -357,11 +363,11 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
             Ok(()) => {
                 self.shared.index.take_damage_mark(key);
             }
-            Err(error @ (ShardError::Damaged | ShardError::Disk))
+            Err(error @ (ShardError::Damaged | ShardError::DiskIo))
                 if self.shared.locate(key) == location =>
             {
                 self.shared.index.mark_damaged(*key);
-                if let (Ok(row), ShardError::Disk) = (location, error)
+                if let (Ok(row), ShardError::DiskIo) = (location, error)
                     && self.read_failures.record_failure(&row, Instant::now())
                 {
                     self.shared
@@ -374,7 +380,7 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
         result
     }
 
-    fn read_record(
+    fn read_and_verify_record(
         &mut self,
         key: &ShardKey,
         location: Result<IndexRow, ShardError>,
@@ -391,11 +397,11 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
         let buffer = scratch
             .get_mut(..plan.first_read_bytes)
             .ok_or(ShardError::Damaged)?;
-        let (timing, engine) = (&self.shared.health.timers, &mut self.engine);
-        let result = timing
+        let (io_timers, engine) = (&self.shared.health.timers, &mut self.engine);
+        let result = io_timers
             .reads
             .time(|| crate::disk::read_one(engine, &plan.file, u64::from(row.offset), buffer));
-        map_read_error(&timing.count_errors(result))?;
+        map_read_error(&io_timers.count_errors(result))?;
         let table = check_header(
             scratch,
             &plan.request,
@@ -426,13 +432,13 @@ impl<F> ReadPlan<F> {
             request.bytes as usize,
             row.payload_bytes as usize,
         );
-        let payload_end = offset.checked_add(bytes)?;
+        let range_end = offset.checked_add(bytes)?;
         let is_block_aligned = offset.is_multiple_of(CRC_BLOCK_BYTES)
-            && (payload_end.is_multiple_of(CRC_BLOCK_BYTES) || payload_end == payload_bytes);
-        if bytes == 0 || payload_end > payload_bytes || !is_block_aligned {
+            && (range_end.is_multiple_of(CRC_BLOCK_BYTES) || range_end == payload_bytes);
+        if bytes == 0 || range_end > payload_bytes || !is_block_aligned {
             return None;
         }
-        let offset_in_record = header_bytes(payload_bytes) + offset;
+        let offset_in_record = payload_offset_bytes(payload_bytes) + offset;
         let aligned_end = (offset_in_record + bytes)
             .next_multiple_of(BLOCK_BYTES)
             .min(record_bytes(payload_bytes));
@@ -513,7 +519,7 @@ fn map_read_error(result: &io::Result<()>) -> Result<(), ShardError> {
         Err(error) if error.kind() == ErrorKind::UnexpectedEof => Err(ShardError::Damaged),
         Err(error) => {
             tracing::warn!(%error, "failed to read a shard from the disk");
-            Err(ShardError::Disk)
+            Err(ShardError::DiskIo)
         }
     }
 }
@@ -523,13 +529,13 @@ fn check_header(
     memory: &[u8],
     request: &FetchRange,
     row: &IndexRow,
-    generation: u64,
+    segment_generation: u64,
     disk_id: DiskId,
-) -> Result<ShardTable, ShardError> {
+) -> Result<ShardChecksums, ShardError> {
     let damaged_error = ShardError::Damaged;
     let stamp = Stamp::read(memory, crc64).map_err(|_| damaged_error)?;
     let header = ShardHeader::read(memory, crc64).map_err(|_| damaged_error)?;
-    let is_expected = stamp.segment == generation
+    let is_expected = stamp.segment == segment_generation
         && stamp.sequence == row.sequence
         && ShardKey::from(&header) == request.key
         && header.payload_bytes == row.payload_bytes
@@ -537,8 +543,8 @@ fn check_header(
     if !is_expected {
         return Err(damaged_error);
     }
-    let block_sums = header.read_table(memory).map_err(|_| damaged_error)?;
-    Ok(ShardTable {
+    let block_sums = header.read_block_crcs(memory).map_err(|_| damaged_error)?;
+    Ok(ShardChecksums {
         payload_bytes: header.payload_bytes,
         block_sums,
     })
@@ -549,7 +555,7 @@ fn check_blocks(
     memory: &[u8],
     request: &FetchRange,
     range: &Range<usize>,
-    table: &ShardTable,
+    table: &ShardChecksums,
 ) -> Result<(), ShardError> {
     let blocks = memory.get(range.clone()).ok_or(ShardError::Damaged)?;
     let first_block = request.offset as usize / CRC_BLOCK_BYTES;

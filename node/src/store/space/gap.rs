@@ -4,7 +4,7 @@
 //! Until then its live counts make it look empty, although it may hold live records.
 
 use super::{Segment, State};
-use crate::store::index::Gap;
+use crate::store::index::UnindexedRange;
 use crate::store::segment::SegmentHeader;
 use tenfour_types::limits::SHARD_BYTES_MIN;
 use tenfour_types::record::record_bytes;
@@ -40,7 +40,7 @@ impl<F> State<F> {
         self.gap = match &self.active_head {
             Some(_) => {
                 let log_end = self.position();
-                Some(Gap {
+                Some(UnindexedRange {
                     first_order: 0,
                     last_order: log_end.order,
                     end_offset: log_end.offset,
@@ -52,7 +52,7 @@ impl<F> State<F> {
                     .filter(|header| !self.is_head(header.number))
                     .map(|header| header.order)
                     .max();
-                newest_order.map(|last_order| Gap {
+                newest_order.map(|last_order| UnindexedRange {
                     first_order: 0,
                     last_order,
                     end_offset: u32::MAX,
@@ -62,7 +62,7 @@ impl<F> State<F> {
         self.segments
             .values_mut()
             .for_each(|segment| *segment = Segment::new(segment.header));
-        self.live_totals = (0, 0);
+        self.live_records_and_bytes = (0, 0);
         self.dead_segments = self.segments.keys().copied().collect();
         self.dirty_segments = self.segments.keys().copied().collect();
         (self.pending_checkpoint, self.is_checkpoint_blocked) = (None, false);
@@ -70,7 +70,9 @@ impl<F> State<F> {
     }
 
     /// Returns the gap and its segments, in write order.
-    pub(in crate::store) fn unindexed_segments(&self) -> Option<(Gap, Vec<SegmentHeader>)> {
+    pub(in crate::store) fn unindexed_segments(
+        &self,
+    ) -> Option<(UnindexedRange, Vec<SegmentHeader>)> {
         let gap = self.gap?;
         let headers = self.segments.values().map(|segment| segment.header);
         let mut unindexed_segments: Vec<SegmentHeader> = headers
@@ -111,7 +113,7 @@ mod tests {
             segment_number: 4,
             file: Arc::new(()),
             end_offset,
-            zeroed_end: limit_offset,
+            ready_end_offset: limit_offset,
             limit_offset,
         });
         state.checkpointed_order = 5;
@@ -125,14 +127,14 @@ mod tests {
         state.update_live_stats(&copy, true);
         state.mark_all_unindexed();
         assert_eq!(
-            (state.live_totals, state.recyclable_segments()),
+            (state.live_records_and_bytes, state.recyclable_segments()),
             ((0, 0), vec![5])
         );
         let (gap, unindexed_segments) = state.unindexed_segments().unwrap();
         assert_eq!(
             (gap, unindexed_segments.len()),
             (
-                Gap {
+                UnindexedRange {
                     first_order: 0,
                     last_order: 5,
                     end_offset

@@ -15,7 +15,7 @@ pub(super) use state::{Segment, State, WriteHead};
 
 use crate::config::COMPACTION_BYTES_PER_SECOND_DEFAULT;
 use parking_lot::{Condvar, Mutex, MutexGuard};
-use state::Placement;
+use state::AppendLocation;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
@@ -44,7 +44,7 @@ pub(super) struct Space<F> {
 pub(super) enum AllocationPurpose {
     Shard,
     Tombstone,
-    Move,
+    MovedShard,
     /// A tombstone that compaction writes: either for the old copy of a moved record, or to move an
     /// existing tombstone.
     MovedTombstone,
@@ -80,7 +80,8 @@ impl<F> Space<F> {
         };
         // Start with the lowest free segment count at which tombstones may be written to the active
         // segment. Otherwise, on a full disk, that segment would never be sealed and compacted.
-        space.lock().free_segment_count = space.reserved_segments(AllocationPurpose::Tombstone);
+        space.lock().free_segment_count =
+            space.segments_to_leave_free(AllocationPurpose::Tombstone);
         space
     }
 
@@ -96,17 +97,17 @@ impl<F> Space<F> {
     /// Allocates `bytes` for a record.
     pub(super) fn allocate(&self, bytes: u32, purpose: AllocationPurpose) -> Allocation<F> {
         let mut state = self.lock();
-        match state.placement(bytes, purpose, self.reserved_segments(purpose)) {
-            Placement::ActiveSegment => {}
-            Placement::NextSegment => return Allocation::NextSegment,
-            Placement::Full => return Allocation::Full,
-            placement @ (Placement::NotReady | Placement::SpareSegment) => {
-                state.needs_spare |= matches!(placement, Placement::SpareSegment);
+        match state.append_location(bytes, purpose, self.segments_to_leave_free(purpose)) {
+            AppendLocation::ActiveSegment => {}
+            AppendLocation::NextSegment => return Allocation::NextSegment,
+            AppendLocation::Full => return Allocation::Full,
+            placement @ (AppendLocation::NotReady | AppendLocation::SpareSegment) => {
+                state.needs_spare |= matches!(placement, AppendLocation::SpareSegment);
                 self.maintenance_wakeup.notify_one();
                 return Allocation::Pending;
             }
         }
-        state.record_allocation(bytes);
+        state.update_mean_record_size(bytes);
         let needs_maintenance = state.needs_maintenance(bytes);
         let State {
             active_head,
@@ -137,10 +138,12 @@ impl<F> Space<F> {
     pub(super) fn wait_for_space(&self, bytes: u32, purpose: AllocationPurpose) {
         let mut state = self.lock();
         while !state.is_stopping {
-            match state.placement(bytes, purpose, self.reserved_segments(purpose)) {
-                Placement::NotReady => {}
-                Placement::SpareSegment => state.needs_spare = true,
-                Placement::ActiveSegment | Placement::NextSegment | Placement::Full => return,
+            match state.append_location(bytes, purpose, self.segments_to_leave_free(purpose)) {
+                AppendLocation::NotReady => {}
+                AppendLocation::SpareSegment => state.needs_spare = true,
+                AppendLocation::ActiveSegment
+                | AppendLocation::NextSegment
+                | AppendLocation::Full => return,
             }
             self.maintenance_wakeup.notify_one();
             self.space_ready.wait(&mut state);
@@ -164,6 +167,6 @@ impl<F> Space<F> {
 
     /// Returns the number of live shards on the disk, and their total size.
     pub(super) fn live_totals(&self) -> (u64, u64) {
-        self.lock().live_totals
+        self.lock().live_records_and_bytes
     }
 }

@@ -16,7 +16,7 @@ const SEGMENTS_PER_SPARE: u64 = 512;
 impl<F> Space<F> {
     /// Returns the number of segments reserved for tombstones and compaction. Small disks reserve
     /// none.
-    pub(in crate::store) fn spare_segments(&self) -> u64 {
+    pub(in crate::store) fn spare_segment_count(&self) -> u64 {
         let max_segments = self.segments_max();
         (max_segments / SPARE_THRESHOLD_SEGMENTS).min(2 + max_segments / SEGMENTS_PER_SPARE)
     }
@@ -25,23 +25,23 @@ impl<F> Space<F> {
     /// if the file system is short of space.
     pub(in crate::store) fn shard_capacity_bytes(&self) -> u64 {
         let state = self.lock();
-        let existing_segments = (state.segments.len() - state.released_segments.len()) as u64;
+        let existing_segments = (state.segments.len() - state.truncated_segments.len()) as u64;
         let creatable_segments = self
             .segments_max()
             .saturating_sub(existing_segments)
-            .min(state.creatable_files);
-        (existing_segments + creatable_segments).saturating_sub(self.spare_segments())
+            .min(state.creatable_file_count);
+        (existing_segments + creatable_segments).saturating_sub(self.spare_segment_count())
             * u64::from(self.segment_bytes)
     }
 
     /// Returns how many free segments an allocation with this purpose must leave. With two or more
     /// spares, tombstones leave the last spare to compaction. Otherwise tombstone records, which
     /// take a whole block each, could fill that spare, and no space could be reclaimed.
-    pub(in crate::store) fn reserved_segments(&self, purpose: AllocationPurpose) -> u64 {
+    pub(in crate::store) fn segments_to_leave_free(&self, purpose: AllocationPurpose) -> u64 {
         match purpose {
-            AllocationPurpose::Shard => self.spare_segments(),
-            AllocationPurpose::Tombstone => u64::from(self.spare_segments() > 1),
-            AllocationPurpose::Move | AllocationPurpose::MovedTombstone => 0,
+            AllocationPurpose::Shard => self.spare_segment_count(),
+            AllocationPurpose::Tombstone => u64::from(self.spare_segment_count() > 1),
+            AllocationPurpose::MovedShard | AllocationPurpose::MovedTombstone => 0,
         }
     }
 }
@@ -49,23 +49,23 @@ impl<F> Space<F> {
 impl<F> State<F> {
     /// Returns the number of segments available for a new generation: recyclable ones, and new
     /// files that fit on the disk.
-    pub(in crate::store) fn free_segments(&self, space: &Space<F>) -> u64 {
+    pub(in crate::store) fn count_free_segments(&self, space: &Space<F>) -> u64 {
         self.count_free_segments_with(space, &self.recyclable_segments())
     }
 
-    /// Like `free_segments`, but takes the list of recyclable segments instead of computing it.
+    /// Like `count_free_segments`, but takes the list of recyclable segments instead of computing it.
     pub(in crate::store) fn count_free_segments_with(
         &self,
         space: &Space<F>,
         recyclable_segments: &[u32],
     ) -> u64 {
-        let is_released = |number: &&u32| self.released_segments.contains(number);
+        let is_released = |number: &&u32| self.truncated_segments.contains(number);
         let released_count = recyclable_segments.iter().filter(is_released).count() as u64;
         let creatable_segments = space
             .segments_max()
             .saturating_sub(self.segments.len() as u64);
         recyclable_segments.len() as u64 - released_count
-            + (creatable_segments + released_count).min(self.creatable_files)
+            + (creatable_segments + released_count).min(self.creatable_file_count)
     }
 
     /// Raises `free_segment_count` if more segments have become free, but never lowers it. It is
@@ -73,8 +73,8 @@ impl<F> State<F> {
     /// the index temporarily uses extra disk space. Counting is slow with many segments, so it is
     /// skipped once all spares are free.
     pub(in crate::store) fn update_free_count(&mut self, space: &Space<F>) {
-        if self.free_segment_count < space.spare_segments() {
-            self.free_segment_count = self.free_segment_count.max(self.free_segments(space));
+        if self.free_segment_count < space.spare_segment_count() {
+            self.free_segment_count = self.free_segment_count.max(self.count_free_segments(space));
         }
     }
 }

@@ -3,7 +3,7 @@
 use super::AllocationPurpose;
 use crate::disk::BLOCK_BYTES;
 use crate::store::index::{
-    CheckpointMeta, FrozenRows, Gap, IndexRow, LiveStats, Position, SegmentSummary,
+    CheckpointMeta, FrozenRows, IndexRow, LiveStats, LogPosition, SegmentSummary, UnindexedRange,
 };
 use crate::store::segment::{FIRST_RECORD_OFFSET, SegmentHeader};
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
@@ -37,14 +37,14 @@ const OPEN_FILES_MAX: usize = 64;
 pub(in crate::store) struct State<F> {
     pub(in crate::store) segments: BTreeMap<u32, Segment>,
     /// The `generation_id` of every existing segment, whether or not it holds live records.
-    pub(in crate::store) live_generations: HashSet<u64>,
+    pub(in crate::store) current_generations: HashSet<u64>,
     /// Segments without live records.
     pub(super) dead_segments: BTreeSet<u32>,
     /// Free segments that were truncated to their headers. Reusing one takes as much space as a new
     /// file.
-    pub(in crate::store) released_segments: BTreeSet<u32>,
+    pub(in crate::store) truncated_segments: BTreeSet<u32>,
     /// Live records and live bytes over all segments.
-    pub(super) live_totals: (u64, u64),
+    pub(super) live_records_and_bytes: (u64, u64),
     pub(in crate::store) active_head: Option<WriteHead<F>>,
     pub(in crate::store) next_head: Option<WriteHead<F>>,
     /// Whether no segment is available for shards.
@@ -55,10 +55,10 @@ pub(in crate::store) struct State<F> {
     /// raised.
     pub(in crate::store) free_segment_count: u64,
     /// Number of further segment files that fit on the disk, as of the last check.
-    pub(in crate::store) creatable_files: u64,
+    pub(in crate::store) creatable_file_count: u64,
     /// Disk usage of the index when it was last complete, which is the space that a rebuild needs.
     /// `None` if the index has been incomplete since startup.
-    pub(in crate::store) full_index_bytes: Option<u64>,
+    pub(in crate::store) complete_index_bytes: Option<u64>,
     /// Whether tombstones or moved records are waiting for one of the spare segments reserved for
     /// them.
     pub(in crate::store) needs_spare: bool,
@@ -75,10 +75,10 @@ pub(in crate::store) struct State<F> {
     /// segments are durably indexed, except for the gap.
     pub(in crate::store) checkpointed_order: u64,
     /// The part of the log that is missing from the index.
-    pub(in crate::store) gap: Option<Gap>,
+    pub(in crate::store) gap: Option<UnindexedRange>,
     /// The gap as of the last checkpoint. Anything backfilled since would be missing again after a
     /// crash.
-    pub(in crate::store) checkpointed_gap: Option<Gap>,
+    pub(in crate::store) checkpointed_gap: Option<UnindexedRange>,
     pub(in crate::store) next_sequence: u64,
     /// The `order` to assign to the next segment generation. Incremented only once that
     /// generation's segment has been prepared.
@@ -93,7 +93,7 @@ pub(in crate::store) struct State<F> {
     /// it.
     pub(in crate::store) has_large_records: bool,
     /// Whether some of the space ahead of the write positions was allocated but not zeroed.
-    pub(in crate::store) has_unwritten_space: bool,
+    pub(in crate::store) has_unzeroed_space: bool,
     pub(super) open_files: HashMap<u32, Arc<F>>,
     pub(super) open_file_order: VecDeque<u32>,
 }
@@ -110,7 +110,7 @@ pub(in crate::store) struct Segment {
 impl Segment {
     pub(in crate::store) fn new(header: SegmentHeader) -> Self {
         let live_stats = LiveStats {
-            order: header.order,
+            generation_order: header.order,
             ..LiveStats::default()
         };
         Self {
@@ -129,7 +129,7 @@ pub(in crate::store) struct WriteHead<F> {
     pub(in crate::store) end_offset: u32,
     /// End of the space that is ready for records. That space is zeroed and flushed, or only
     /// allocated while records are large.
-    pub(in crate::store) zeroed_end: u32,
+    pub(in crate::store) ready_end_offset: u32,
     /// End of the usable space. Less than the segment length if the disk ran out of space.
     pub(in crate::store) limit_offset: u32,
 }
@@ -152,7 +152,7 @@ impl<F> WriteHead<F> {
 }
 
 /// Where a record can be placed.
-pub(super) enum Placement {
+pub(super) enum AppendLocation {
     ActiveSegment,
     NextSegment,
     NotReady,
@@ -170,7 +170,7 @@ impl<F> State<F> {
             .unwrap_or(1);
         let has_no_live_records = |(_, segment): &(&u32, &Segment)| segment.live_stats.records == 0;
         Self {
-            live_generations: segments
+            current_generations: segments
                 .values()
                 .map(|segment| segment.header.generation_id)
                 .collect(),
@@ -181,21 +181,21 @@ impl<F> State<F> {
                 .collect(),
             dirty_segments: segments.keys().copied().collect(),
             includes_headers_in_checkpoints: false,
-            live_totals: segments.values().fold((0, 0), |totals, segment| {
+            live_records_and_bytes: segments.values().fold((0, 0), |totals, segment| {
                 (
                     totals.0 + segment.live_stats.records,
                     totals.1 + segment.live_stats.bytes,
                 )
             }),
             segments,
-            released_segments: BTreeSet::new(),
+            truncated_segments: BTreeSet::new(),
             active_head: None,
             next_head: None,
             is_full: false,
             is_completely_full: false,
             free_segment_count: 0,
-            creatable_files: u64::MAX,
-            full_index_bytes: None,
+            creatable_file_count: u64::MAX,
+            complete_index_bytes: None,
             needs_spare: false,
             is_stopping: false,
             is_appending: true,
@@ -209,26 +209,26 @@ impl<F> State<F> {
             next_order,
             mean_record_bytes: 0,
             has_large_records: false,
-            has_unwritten_space: false,
+            has_unzeroed_space: false,
             open_files: HashMap::new(),
             open_file_order: VecDeque::new(),
         }
     }
 
-    pub(super) fn placement(
+    pub(super) fn append_location(
         &self,
         bytes: u32,
         purpose: AllocationPurpose,
         reserved_segment_count: u64,
-    ) -> Placement {
+    ) -> AppendLocation {
         let fits = |head: &WriteHead<F>, reserve_bytes: u32| {
             head.end_offset.saturating_add(bytes) <= head.limit_offset.saturating_sub(reserve_bytes)
         };
         let placement_if_zeroed = |head: &WriteHead<F>| {
-            if head.end_offset.saturating_add(bytes) <= head.zeroed_end {
-                Placement::ActiveSegment
+            if head.end_offset.saturating_add(bytes) <= head.ready_end_offset {
+                AppendLocation::ActiveSegment
             } else {
-                Placement::NotReady
+                AppendLocation::NotReady
             }
         };
         let is_tombstone = matches!(
@@ -239,30 +239,30 @@ impl<F> State<F> {
         let is_below_reserve =
             self.free_segment_count + u64::from(self.next_head.is_some()) < reserved_segment_count;
         match (&self.active_head, &self.next_head) {
-            (Some(_), _) if is_below_reserve => Placement::Full,
+            (Some(_), _) if is_below_reserve => AppendLocation::Full,
             (Some(head), Some(_)) if fits(head, 0) => placement_if_zeroed(head),
             (_, Some(_))
                 if purpose == AllocationPurpose::Shard
                     && self.free_segment_count < reserved_segment_count =>
             {
-                Placement::Full
+                AppendLocation::Full
             }
             // Switch segments even for a tombstone that is not allowed to use the next segment: the
             // switch seals the active segment, and only a sealed segment can be compacted.
-            (_, Some(_)) => Placement::NextSegment,
+            (_, Some(_)) => AppendLocation::NextSegment,
             (Some(head), None) if is_tombstone && fits(head, 0) => placement_if_zeroed(head),
             (Some(head), None) if fits(head, head.tombstone_reserve_bytes()) => {
                 placement_if_zeroed(head)
             }
             (_, None) if purpose != AllocationPurpose::Shard && !self.is_completely_full => {
-                Placement::SpareSegment
+                AppendLocation::SpareSegment
             }
-            (_, None) if self.is_full => Placement::Full,
-            (_, None) => Placement::NotReady,
+            (_, None) if self.is_full => AppendLocation::Full,
+            (_, None) => AppendLocation::NotReady,
         }
     }
 
-    pub(super) fn record_allocation(&mut self, bytes: u32) {
+    pub(super) fn update_mean_record_size(&mut self, bytes: u32) {
         self.mean_record_bytes = self.mean_record_bytes / 4 * 3 + bytes / 4;
         self.has_large_records = self.mean_record_bytes
             >= if self.has_large_records {
@@ -274,13 +274,13 @@ impl<F> State<F> {
 
     /// If records have become small, marks the allocated but unzeroed space as not ready, so that
     /// the maintenance thread zeroes it. Must not be called while space is being zeroed.
-    pub(in crate::store) fn withdraw_unwritten_space(&mut self) {
-        if !self.has_large_records && std::mem::take(&mut self.has_unwritten_space) {
+    pub(in crate::store) fn mark_unzeroed_space_not_ready(&mut self) {
+        if !self.has_large_records && std::mem::take(&mut self.has_unzeroed_space) {
             for head in [&mut self.active_head, &mut self.next_head]
                 .into_iter()
                 .flatten()
             {
-                head.zeroed_end = head.end_offset;
+                head.ready_end_offset = head.end_offset;
             }
         }
     }
@@ -296,7 +296,7 @@ impl<F> State<F> {
             return ALLOCATE_AHEAD_BYTES;
         }
         let filled_segments = self.segments.len().saturating_sub(
-            1 + usize::from(self.next_head.is_some()) + self.released_segments.len(),
+            1 + usize::from(self.next_head.is_some()) + self.truncated_segments.len(),
         );
         let used_bytes = head.end_offset.saturating_add(
             head.limit_offset
@@ -309,15 +309,15 @@ impl<F> State<F> {
 
     /// Whether placing `bytes` more requires maintenance: zeroing, or preparing the next segment.
     pub(super) fn needs_maintenance(&self, bytes: u32) -> bool {
-        if self.has_unwritten_space && !self.has_large_records {
+        if self.has_unzeroed_space && !self.has_large_records {
             return true;
         }
         let (lacks_next_segment, is_full) = (self.next_head.is_none(), self.is_full);
         self.active_head.as_ref().is_none_or(|head| {
             let end_offset = head.end_offset.saturating_add(bytes);
-            let needs_zeroing = head.zeroed_end.saturating_sub(end_offset)
+            let needs_zeroing = head.ready_end_offset.saturating_sub(end_offset)
                 < self.zero_ahead_bytes()
-                && head.zeroed_end < head.limit_offset;
+                && head.ready_end_offset < head.limit_offset;
             needs_zeroing || (lacks_next_segment && !is_full && head.needs_next_segment(bytes))
         })
     }
@@ -342,13 +342,14 @@ impl<F> State<F> {
     pub(in crate::store) fn start_generation(&mut self, header: SegmentHeader) -> bool {
         let previous_segment = self.segments.insert(header.number, Segment::new(header));
         if let Some(previous) = &previous_segment {
-            self.live_generations.remove(&previous.header.generation_id);
-            self.live_totals = (
-                self.live_totals.0 - previous.live_stats.records,
-                self.live_totals.1 - previous.live_stats.bytes,
+            self.current_generations
+                .remove(&previous.header.generation_id);
+            self.live_records_and_bytes = (
+                self.live_records_and_bytes.0 - previous.live_stats.records,
+                self.live_records_and_bytes.1 - previous.live_stats.bytes,
             );
         }
-        self.live_generations.insert(header.generation_id);
+        self.current_generations.insert(header.generation_id);
         self.dead_segments.insert(header.number);
         self.dirty_segments.insert(header.number);
         self.next_order = self.next_order.max(header.order + 1);
@@ -356,7 +357,7 @@ impl<F> State<F> {
     }
 
     /// Includes the segment headers in all future checkpoints.
-    pub(in crate::store) fn enable_header_checkpoints(&mut self) {
+    pub(in crate::store) fn include_headers_in_checkpoints(&mut self) {
         if !self.includes_headers_in_checkpoints {
             self.includes_headers_in_checkpoints = true;
             self.dirty_segments = self.segments.keys().copied().collect();
@@ -419,7 +420,10 @@ impl<F> State<F> {
             if is_added {
                 live_stats.records += 1;
                 live_stats.bytes += record_bytes;
-                self.live_totals = (self.live_totals.0 + 1, self.live_totals.1 + record_bytes);
+                self.live_records_and_bytes = (
+                    self.live_records_and_bytes.0 + 1,
+                    self.live_records_and_bytes.1 + record_bytes,
+                );
                 self.dead_segments.remove(&copy.segment);
             } else {
                 let (removed_records, removed_bytes) = (
@@ -428,9 +432,9 @@ impl<F> State<F> {
                 );
                 live_stats.records -= removed_records;
                 live_stats.bytes -= removed_bytes;
-                self.live_totals = (
-                    self.live_totals.0 - removed_records,
-                    self.live_totals.1 - removed_bytes,
+                self.live_records_and_bytes = (
+                    self.live_records_and_bytes.0 - removed_records,
+                    self.live_records_and_bytes.1 - removed_bytes,
                 );
                 if live_stats.records == 0 {
                     self.dead_segments.insert(copy.segment);
@@ -456,9 +460,9 @@ impl<F> State<F> {
             header: self
                 .includes_headers_in_checkpoints
                 .then_some(segment.header),
-            tombstoned_generations: segment
+            generations_referenced_by_tombstones: segment
                 .tombstoned_generations
-                .intersection(&self.live_generations)
+                .intersection(&self.current_generations)
                 .copied()
                 .collect(),
         };
@@ -475,12 +479,12 @@ impl<F> State<F> {
         }
     }
 
-    pub(in crate::store) fn position(&self) -> Position {
+    pub(in crate::store) fn position(&self) -> LogPosition {
         let head = self.active_head.as_ref();
         let order = head
             .and_then(|head| self.segments.get(&head.segment_number))
             .map_or(0, |segment| segment.header.order);
-        Position {
+        LogPosition {
             order,
             offset: head.map_or(FIRST_RECORD_OFFSET, |head| head.end_offset),
             next_sequence: self.next_sequence,
@@ -508,7 +512,7 @@ impl<F> State<F> {
                     || segment.header.order > current_order)
                 && segment.tombstoned_generations.iter().all(|generation| {
                     *generation == segment.header.generation_id
-                        || !self.live_generations.contains(generation)
+                        || !self.current_generations.contains(generation)
                 })
         };
         self.dead_segments
@@ -553,14 +557,14 @@ mod tests {
             .sum();
         assert_eq!(
             (
-                state.live_totals,
-                State::<()>::new(state.segments.clone(), 0).live_totals
+                state.live_records_and_bytes,
+                State::<()>::new(state.segments.clone(), 0).live_records_and_bytes
             ),
             ((2, live_bytes), (2, live_bytes))
         );
         state.start_generation(make_header(2, 3));
         assert_eq!(
-            state.live_totals,
+            state.live_records_and_bytes,
             (1, record_bytes(5_000) as u64),
             "records of an earlier generation no longer count"
         );
@@ -608,7 +612,7 @@ mod tests {
         state.update_live_stats(&copy, false);
         state.clear_tombstone_refs(&make_header(7, 8));
         assert_eq!(checkpointed_segments(&mut state), [5, 7]);
-        state.enable_header_checkpoints();
+        state.include_headers_in_checkpoints();
         let CheckpointMeta {
             segments,
             headers_below_order,
@@ -635,19 +639,19 @@ mod tests {
                     segment_number: 0,
                     file: Arc::new(()),
                     end_offset,
-                    zeroed_end: limit_offset,
+                    ready_end_offset: limit_offset,
                     limit_offset,
                 };
                 let needs_next_segment = head.needs_next_segment(0);
                 state.active_head = Some(head);
                 for purpose in [
                     AllocationPurpose::Shard,
-                    AllocationPurpose::Move,
+                    AllocationPurpose::MovedShard,
                     AllocationPurpose::Tombstone,
                 ] {
                     let is_placed = matches!(
-                        state.placement(MOVE_BATCH_BYTES_MAX, purpose, 0),
-                        Placement::ActiveSegment
+                        state.append_location(MOVE_BATCH_BYTES_MAX, purpose, 0),
+                        AppendLocation::ActiveSegment
                     );
                     assert!(
                         is_placed || needs_next_segment,

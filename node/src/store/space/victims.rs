@@ -8,7 +8,7 @@ use super::state::MOVE_BATCH_BYTES_MAX;
 use super::{Segment, Space, State};
 use crate::disk::BLOCK_BYTES;
 use crate::store::index::LiveStats;
-use crate::store::record::TOMBSTONES_MAX;
+use crate::store::record::TOMBSTONES_PER_RECORD_MAX;
 use crate::store::segment::{FIRST_RECORD_OFFSET, SegmentHeader};
 use std::sync::atomic::Ordering;
 use tenfour_types::record::RECORD_BYTES_MAX;
@@ -29,7 +29,7 @@ impl<F> Space<F> {
     /// reserved for tombstones.
     pub(in crate::store) fn tombstone_batch_size(&self) -> usize {
         (self.move_batch_bytes() as usize / BLOCK_BYTES).clamp(1, TOMBSTONE_RECORDS_MAX)
-            * TOMBSTONES_MAX
+            * TOMBSTONES_PER_RECORD_MAX
     }
 
     /// Publishes the dead byte count for readers that do not take the lock.
@@ -41,7 +41,7 @@ impl<F> Space<F> {
 
 impl<F> State<F> {
     pub(in crate::store) fn is_nearly_full(&self, space: &Space<F>) -> bool {
-        self.free_segments(space) <= space.spare_segments() + space.segments_max() / 16
+        self.count_free_segments(space) <= space.spare_segment_count() + space.segments_max() / 16
     }
 
     /// Returns the segments to compact. Only segments for which `is_eligible(generation,
@@ -72,13 +72,14 @@ impl<F> State<F> {
         candidates.sort_unstable_by_key(|segment| segment.live_stats.bytes);
         let (mut live_bytes, mut max_record_bytes, mut victim_count) =
             (0, u64::from(space.move_batch_bytes()), 0);
-        for (index, segment) in (0..).zip(candidates.iter().take(VICTIMS_MAX)) {
+        for (segments_for_live_data, segment) in (0..).zip(candidates.iter().take(VICTIMS_MAX)) {
             live_bytes += segment.live_stats.bytes;
             max_record_bytes = max_record_bytes.max(longest_record_bytes_max(segment.live_stats));
             if live_bytes == 0
-                || live_bytes + (index + 1) * max_record_bytes <= index * usable_bytes
+                || live_bytes + (segments_for_live_data + 1) * max_record_bytes
+                    <= segments_for_live_data * usable_bytes
             {
-                victim_count = index as usize + 1;
+                victim_count = segments_for_live_data as usize + 1;
             }
         }
         candidates

@@ -41,7 +41,10 @@ impl Cluster {
         let copies_referenced_by = |row: StripeRow| {
             let map = Arc::clone(&map);
             ShardIndex::all().map(move |index| {
-                let disk_id = row.override_for(index).or(map.home(&row, index)).unwrap();
+                let disk_id = row
+                    .override_for(index)
+                    .or(map.home_disk_of(&row, index))
+                    .unwrap();
                 (
                     disk_id,
                     ShardKey {
@@ -81,13 +84,13 @@ impl Cluster {
             // Check for lost copies only while no placement group slot is moving to another disk,
             // since a shard may not have arrived there yet. Also require an unchanged map epoch,
             // since the balancer may have started moving more slots.
-            let is_repaired = initial_map
+            let no_slot_is_moving = initial_map
                 .groups
                 .iter()
                 .flat_map(|placement_group| &placement_group.slots)
                 .all(|slot| slot.sources.is_empty());
             let lost_copies: Vec<_> = referenced_copies.difference(&stored_copies).collect();
-            let is_stable = is_repaired && self.metadata.map().epoch == initial_map.epoch;
+            let is_stable = no_slot_is_moving && self.metadata.map().epoch == initial_map.epoch;
             assert!(
                 lost_copies.is_empty() || !is_stable,
                 "referenced copies are missing: {lost_copies:?}"
@@ -181,7 +184,7 @@ fn garbage_is_collected_and_open_stripes_are_kept() {
         let home_disk = cluster
             .metadata
             .map()
-            .home(&cluster.stripe_rows().await[0], ShardIndex::new(3).unwrap())
+            .home_disk_of(&cluster.stripe_rows().await[0], ShardIndex::new(3).unwrap())
             .unwrap();
         cluster
             .store_orphan(committed_stripe, home_disk.0 % 14 + 1)
@@ -279,7 +282,7 @@ fn moving_shards_leaves_no_surplus_copies_and_loses_nothing() {
 }
 
 #[test]
-fn unknown_metadata_state_deletes_nothing() {
+fn gc_deletes_nothing_while_state_mark_is_unrecognised() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
         let collectors = cluster.start_collectors();

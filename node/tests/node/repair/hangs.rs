@@ -23,9 +23,9 @@ async fn start_node_with_two_disks(dir: &Path) -> (Node, [(DiskId, FaultyDisk); 
     (config.disks, config.segment_bytes, config.staging_bytes) =
         (disk_configs.to_vec(), 8 << 20, 16 << 20);
     config.gc.pause = Duration::from_millis(200);
-    let shared_disks = disks.clone();
+    let disks_for_node = disks.clone();
     let open_disk = move |disk_config: &DiskConfig| {
-        Ok(shared_disks
+        Ok(disks_for_node
             .iter()
             .find(|(id, _)| *id == disk_config.id)
             .unwrap()
@@ -110,7 +110,7 @@ fn hung_disk_does_not_block_repair_of_other_disks() {
             .unwrap()
             .unwrap();
         let repair = node.start_repair(cluster.metadata.clone());
-        let is_repaired = async |group| {
+        let is_slot_repaired = async |group| {
             let map = cluster.metadata.refresh_map().await.unwrap();
             map.placement_group(PlacementGroupId(group))
                 .unwrap()
@@ -119,16 +119,16 @@ fn hung_disk_does_not_block_repair_of_other_disks() {
                 .is_empty()
         };
         let started_at = Instant::now();
-        while !is_repaired(1).await {
+        while !is_slot_repaired(1).await {
             assert!(
                 started_at.elapsed() < 2 * REPAIR_TIMEOUT,
                 "repair is blocked by the hung disk"
             );
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        assert!(!is_repaired(0).await);
+        assert!(!is_slot_repaired(0).await);
         disks[0].1.set_faults(Faults::default());
-        while !is_repaired(0).await {
+        while !is_slot_repaired(0).await {
             assert!(started_at.elapsed() < 3 * REPAIR_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -164,7 +164,7 @@ fn hung_disk_does_not_block_gc_of_other_disks() {
             let (block_crcs, payload_bytes, payload_offset) = (
                 block_sums(&shard),
                 shard.len() as u32,
-                header_bytes(shard.len()),
+                payload_offset_bytes(shard.len()),
             );
             let (epoch, digest) = (
                 metadata.map().epoch,
@@ -199,19 +199,19 @@ fn hung_disk_does_not_block_gc_of_other_disks() {
             ..Faults::default()
         });
         let collector = node.start_gc(metadata.clone());
-        let shard_count_at =
+        let shard_count_on_disk =
             |position: usize| node.disk(disks[position].0).unwrap().status().shards;
         let started_at = Instant::now();
-        while shard_count_at(1) > 0 {
+        while shard_count_on_disk(1) > 0 {
             assert!(
                 started_at.elapsed() < 2 * REPAIR_TIMEOUT,
                 "garbage collection is blocked by the hung disk"
             );
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        assert_eq!(shard_count_at(0), 1);
+        assert_eq!(shard_count_on_disk(0), 1);
         disks[0].1.set_faults(Faults::default());
-        while shard_count_at(0) > 0 {
+        while shard_count_on_disk(0) > 0 {
             assert!(started_at.elapsed() < 3 * REPAIR_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(100)).await;
         }

@@ -35,7 +35,8 @@ fn lost_disk_is_rebuilt_across_repair_restart() {
         let map = cluster.metadata.refresh_map().await.unwrap();
         let rows = cluster.stripe_rows().await;
         assert!(
-            rows.iter().all(|row| map.redundancy(row).missing == 1),
+            rows.iter()
+                .all(|row| map.redundancy(row).missing_count == 1),
             "every stripe must report one missing shard"
         );
 
@@ -111,7 +112,7 @@ fn unrepairable_stripe_backs_off_without_blocking_others() {
             cluster.stripe_rows().await,
         );
         let delete_shard = async |row: &StripeRow, index: ShardIndex| {
-            let home_disk = map.home(row, index).unwrap();
+            let home_disk = map.home_disk_of(row, index).unwrap();
             let store = cluster.nodes[&map.node_of(home_disk).unwrap().0]
                 .node
                 .disk(home_disk)
@@ -150,7 +151,7 @@ fn unrepairable_stripe_backs_off_without_blocking_others() {
         );
 
         let index = ShardIndex::all()
-            .find(|index| map.home(&rows[1], *index) == Some(store.id()))
+            .find(|index| map.home_disk_of(&rows[1], *index) == Some(store.id()))
             .unwrap();
         let (store, key) = delete_shard(&rows[1], index).await;
         store.mark_missing(key);
@@ -203,12 +204,12 @@ fn poisoned_disks_are_read_as_last_resort() {
 
 /// Deletes two shards of a stripe from one disk, and checks that repair rebuilds both while reading
 /// the ten source shards only once.
-async fn assert_two_lost_shards_share_one_read(cluster: &Cluster) {
+async fn assert_two_lost_shards_are_rebuilt_in_one_pass(cluster: &Cluster) {
     let map = cluster.metadata.refresh_map().await.unwrap();
     let find_colocated_pair = |row: StripeRow| {
         row.overrides.iter().find_map(|shard_override| {
             let home_index = ShardIndex::all()
-                .find(|index| map.home(&row, *index) == Some(shard_override.disk))?;
+                .find(|index| map.home_disk_of(&row, *index) == Some(shard_override.disk))?;
             let key_for = |index: ShardIndex| ShardKey {
                 stripe: row.id,
                 index,
@@ -269,7 +270,7 @@ fn displaced_shards_are_copied_back_and_lost_node_is_rebuilt() {
                 .iter()
                 .all(|row| row.overrides.len() >= 2)
         );
-        assert_two_lost_shards_share_one_read(&cluster).await;
+        assert_two_lost_shards_are_rebuilt_in_one_pass(&cluster).await;
         cluster.set_heartbeats([3, 9], true).await;
         let repairs = start_repairs(&cluster);
         cluster.wait_until_repaired().await;
@@ -324,7 +325,7 @@ fn shard_is_rebuilt_despite_wrong_stored_parity() {
         // include the wrong one.
         for number in 0..5 {
             cluster
-                .put_modified_object(number, 4032, |shards| shards[DATA_SHARDS][7] ^= 1)
+                .put_object_with_modified_shards(number, 4032, |shards| shards[DATA_SHARDS][7] ^= 1)
                 .await;
         }
         let map = cluster.metadata.refresh_map().await.unwrap();
@@ -332,7 +333,7 @@ fn shard_is_rebuilt_despite_wrong_stored_parity() {
         let mut lost_shards = Vec::new();
         for row in cluster.stripe_rows().await {
             let index = ShardIndex::new(0).unwrap();
-            let home_disk = map.home(&row, index).unwrap();
+            let home_disk = map.home_disk_of(&row, index).unwrap();
             let node = &cluster.nodes[&map.node_of(home_disk).unwrap().0].node;
             let store = node.disk(home_disk).unwrap();
             let key = ShardKey {
@@ -375,11 +376,11 @@ fn unrepairable_parity_shard_does_not_block_data_shard_repair() {
         // While its node is down, the data shard goes to the parity shard's disk.
         cluster.set_heartbeats([down_node, down_node], false).await;
         cluster
-            .put_modified_object(0, 4032, |shards| shards[parity_index.get()][7] ^= 1)
+            .put_object_with_modified_shards(0, 4032, |shards| shards[parity_index.get()][7] ^= 1)
             .await;
         let row = cluster.stripe_rows().await.remove(0);
         let disk_id = row.override_for(last_data_index).unwrap();
-        assert_eq!(map.home(&row, parity_index), Some(disk_id));
+        assert_eq!(map.home_disk_of(&row, parity_index), Some(disk_id));
         let node = &cluster.nodes[&map.node_of(disk_id).unwrap().0].node;
         let store = node.disk(disk_id).unwrap();
         let keys = [last_data_index, parity_index].map(|index| ShardKey {
@@ -450,7 +451,7 @@ fn damaged_copy_is_rebuilt_in_place() {
             .find(|row| row.shard_bytes() > 50_000)
             .unwrap();
         let index = ShardIndex::new(4).unwrap();
-        let home_disk = map.home(&row, index).unwrap();
+        let home_disk = map.home_disk_of(&row, index).unwrap();
         let node = map.node_of(home_disk).unwrap().0;
         // The row does not identify the object, so try the payloads of all objects.
         let corrupted_count: usize = (0..20)
@@ -511,7 +512,7 @@ fn shard_is_rebuilt_despite_undetected_corruption_in_a_source() {
         let (mut lost_shards, mut corrupted_count) = (Vec::new(), 0);
         for row in cluster.stripe_rows().await {
             let [home_disk, corrupt_disk] =
-                [missing_index, corrupt_index].map(|index| map.home(&row, index).unwrap());
+                [missing_index, corrupt_index].map(|index| map.home_disk_of(&row, index).unwrap());
             let dir = cluster.disk_dir(map.node_of(corrupt_disk).unwrap().0);
             corrupted_count += (0..STRIPE_COUNT)
                 .map(|number| {

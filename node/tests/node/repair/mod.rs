@@ -31,7 +31,7 @@ use tenfour_rdma::{
     Provider, Received,
 };
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, SHARD_BYTES_MIN, TOTAL_SHARDS};
-use tenfour_types::record::{ShardHeader, header_bytes, record_bytes, shard_digest};
+use tenfour_types::record::{ShardHeader, payload_offset_bytes, record_bytes, shard_digest};
 use tenfour_types::shard_service::{DiskStatus, FromNode, Hello, ShardError};
 use tenfour_types::{
     Body, BucketName, DiskId, ETag, Extent, Headers, Manifest, NodeId, ObjectKey, Override,
@@ -93,7 +93,7 @@ async fn start_metadata(dir: &Path, listen_address: SocketAddr) -> (MetadataServ
 struct RunningNode {
     node: Node,
     connection: Connection,
-    slots: Vec<tenfour_rdma::Remote>,
+    staging_slots: Vec<tenfour_rdma::Remote>,
 }
 
 struct Cluster {
@@ -111,7 +111,7 @@ struct Cluster {
     full_nodes: Arc<Mutex<BTreeSet<u32>>>,
     heartbeat_task: tokio::task::JoinHandle<()>,
     /// Scrub settings for nodes started from now on.
-    scrub: ScrubConfig,
+    scrub_config: ScrubConfig,
 }
 
 impl Cluster {
@@ -165,7 +165,7 @@ impl Cluster {
             live_nodes,
             full_nodes,
             heartbeat_task,
-            scrub: scrub_config,
+            scrub_config,
         };
         for number in 1..=14 {
             cluster.start_node(number, number).await;
@@ -209,7 +209,7 @@ impl Cluster {
         config.segment_bytes = 8 << 20;
         config.staging_bytes = 16 << 20;
         config.gc.pause = Duration::from_millis(200);
-        config.scrub = self.scrub;
+        config.scrub = self.scrub_config;
         let node = Node::start(config).await.unwrap();
         let endpoints = node.endpoints().iter();
         let register_command = ClusterCommand::RegisterNode {
@@ -247,7 +247,7 @@ impl Cluster {
             RunningNode {
                 node,
                 connection,
-                slots,
+                staging_slots: slots,
             },
         );
         self.live_nodes.lock().unwrap().insert(node_number);
@@ -296,12 +296,13 @@ impl Cluster {
     /// Writes a single-stripe object. If a shard's assigned disk is unusable, the shard is stored
     /// on the disk of the next shard index, and an override records that.
     async fn put_object(&mut self, number: u64, shard_bytes: usize) {
-        self.put_modified_object(number, shard_bytes, |_| {}).await;
+        self.put_object_with_modified_shards(number, shard_bytes, |_| {})
+            .await;
     }
 
     /// Like `put_object`, but applies `modify_shards` to the shards before their checksums are
     /// computed.
-    async fn put_modified_object(
+    async fn put_object_with_modified_shards(
         &mut self,
         number: u64,
         shard_bytes: usize,
@@ -341,12 +342,12 @@ impl Cluster {
             let block_crcs = block_sums(shard);
             let digest = shard_digest(row.id, index, shard_bytes as u32, &block_crcs);
             row.digests[index.get()] = digest;
-            let home_disk = map.home(&row, index).unwrap();
+            let home_disk = map.home_disk_of(&row, index).unwrap();
             let disk = if map.is_usable(home_disk) {
                 home_disk
             } else {
                 let next_index = ShardIndex::new((index.get() + 1) % TOTAL_SHARDS).unwrap();
-                map.home(&row, next_index).unwrap()
+                map.home_disk_of(&row, next_index).unwrap()
             };
             if disk != home_disk {
                 row.overrides.push(Override { index, disk });
@@ -417,7 +418,7 @@ impl Cluster {
             .lease(record_bytes(shard.len()))
             .await
             .unwrap();
-        let payload_offset = header_bytes(shard.len());
+        let payload_offset = payload_offset_bytes(shard.len());
         assert!(header.write(block_crcs, crc64, &mut record[..payload_offset]));
         record[payload_offset..payload_offset + shard.len()].copy_from_slice(shard);
         let source = record
@@ -425,7 +426,7 @@ impl Cluster {
             .slice(0..payload_offset + shard.len())
             .unwrap();
         let running_node = self.nodes.get_mut(&node).unwrap();
-        let destination = running_node.slots[0]
+        let destination = running_node.staging_slots[0]
             .subrange(0, source.len() as u32)
             .unwrap();
         drop(
@@ -440,7 +441,7 @@ impl Cluster {
                 result: Ok(()),
                 next_grant,
                 ..
-            }) => running_node.slots[0] = next_grant,
+            }) => running_node.staging_slots[0] = next_grant,
             other => panic!("{other:?}"),
         }
     }
@@ -470,12 +471,16 @@ impl Cluster {
             let rows = self.stripe_rows().await;
             // Check the slots too, because `redundancy` also counts shards that are still on a
             // slot's previous disk.
-            let is_repaired = map
+            let no_slot_is_moving = map
                 .groups
                 .iter()
                 .flat_map(|placement_group| &placement_group.slots)
                 .all(|slot| slot.sources.is_empty());
-            if is_repaired && rows.iter().all(|row| map.redundancy(row).is_full()) {
+            if no_slot_is_moving
+                && rows
+                    .iter()
+                    .all(|row| map.redundancy(row).is_fully_redundant())
+            {
                 let missing_shard = self.find_missing_shard(&map, &rows).await;
                 if missing_shard.is_none() {
                     return;
@@ -502,7 +507,7 @@ impl Cluster {
     ) -> Option<(StripeId, DiskId, ShardError)> {
         for row in rows {
             for index in ShardIndex::all() {
-                let home_disk = map.home(row, index).unwrap();
+                let home_disk = map.home_disk_of(row, index).unwrap();
                 let running_node = &self.nodes[&map.node_of(home_disk).unwrap().0];
                 let key = ShardKey {
                     stripe: row.id,

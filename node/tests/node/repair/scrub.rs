@@ -9,7 +9,7 @@ use tenfour_node::store::FIRST_RECORD_OFFSET;
 use tenfour_types::record::Stamp;
 
 struct RecordOnDisk {
-    file: PathBuf,
+    segment_path: PathBuf,
     file_offset: u64,
     header: ShardHeader,
     bytes: usize,
@@ -20,7 +20,10 @@ impl RecordOnDisk {
         ShardKey::from(&self.header)
     }
     fn write(&self, offset: usize, bytes: &[u8]) {
-        let file = File::options().write(true).open(&self.file).unwrap();
+        let file = File::options()
+            .write(true)
+            .open(&self.segment_path)
+            .unwrap();
         file.write_all_at(bytes, self.file_offset + offset as u64)
             .unwrap();
     }
@@ -50,7 +53,7 @@ fn read_records(dir: &Path) -> Vec<RecordOnDisk> {
                     header.record_bytes(),
                 );
                 records.push(RecordOnDisk {
-                    file,
+                    segment_path: file,
                     file_offset,
                     header,
                     bytes,
@@ -70,15 +73,16 @@ async fn damage_shards(cluster: &Cluster) -> BTreeMap<u32, u64> {
 
     let corrupt_records: Vec<RecordOnDisk> = records_on_node(1).into_iter().step_by(3).collect();
     for (record_index, record) in corrupt_records.iter().enumerate() {
-        let offset = header_bytes(record.header.payload_bytes as usize) + record_index;
-        let byte = std::fs::read(&record.file).unwrap()[record.file_offset as usize + offset];
+        let offset = payload_offset_bytes(record.header.payload_bytes as usize) + record_index;
+        let byte =
+            std::fs::read(&record.segment_path).unwrap()[record.file_offset as usize + offset];
         record.write(offset, &[byte ^ (1 << (record_index % 8))]);
     }
     damaged_count_by_node.insert(1, corrupt_records.len() as u64);
 
     // Node 2: simulate a misdirected write, and a lost write that leaves the old sector contents.
     let node_records = records_on_node(2);
-    let misdirected_block = std::fs::read(&node_records[0].file).unwrap()
+    let misdirected_block = std::fs::read(&node_records[0].segment_path).unwrap()
         [node_records[0].file_offset as usize..][..4096]
         .to_vec();
     node_records[1].write(0, &misdirected_block);
@@ -117,7 +121,7 @@ async fn damage_shards(cluster: &Cluster) -> BTreeMap<u32, u64> {
     let node_records = records_on_node(4);
     File::options()
         .write(true)
-        .open(&node_records[0].file)
+        .open(&node_records[0].segment_path)
         .unwrap()
         .set_len(FIRST_RECORD_OFFSET.into())
         .unwrap();
@@ -196,7 +200,7 @@ fn cycle_ends_when_writes_outpace_scrub() {
             cluster.put_object(number, bytes).await;
         }
         let bytes_per_second = cluster.nodes[&1].node.disk_statuses()[0].used_bytes;
-        cluster.scrub = ScrubConfig {
+        cluster.scrub_config = ScrubConfig {
             cycle: None,
             bytes_per_second,
         };

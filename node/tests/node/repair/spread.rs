@@ -7,7 +7,7 @@ use tenfour_metadata_client::api::index::SlotMove;
 use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
 
 impl Cluster {
-    async fn commit_cluster_command(&self, command: ClusterCommand) {
+    async fn run_cluster_command(&self, command: ClusterCommand) {
         self.metadata
             .cluster_command(command)
             .await
@@ -15,8 +15,8 @@ impl Cluster {
             .unwrap();
     }
 
-    /// Waits until `node_count` nodes have reported full disks to the metadata service.
-    async fn wait_for_full_reports(&self, node_count: usize) {
+    /// Waits until `full_node_count` nodes have reported full disks to the metadata service.
+    async fn wait_until_disks_reported_full(&self, full_node_count: usize) {
         let started_at = Instant::now();
         loop {
             let response = self
@@ -28,7 +28,7 @@ impl Cluster {
                 panic!("{response:?}")
             };
             let disk_statuses = || status.disks.values().flatten();
-            if disk_statuses().filter(|disk| disk.used_bytes > 0).count() == node_count
+            if disk_statuses().filter(|disk| disk.used_bytes > 0).count() == full_node_count
                 && disk_statuses().count() == 16
             {
                 return;
@@ -64,7 +64,7 @@ fn shards_spread_to_unused_nodes_when_their_assigned_disks_are_full() {
 
         // Add two nodes, with automatic rebalancing paused.
         cluster
-            .commit_cluster_command(ClusterCommand::SetRebalanceRate {
+            .run_cluster_command(ClusterCommand::SetRebalanceRate {
                 rate: RebalanceRate {
                     slots: Some(0),
                     bytes_per_second: None,
@@ -75,11 +75,11 @@ fn shards_spread_to_unused_nodes_when_their_assigned_disks_are_full() {
             cluster.start_node(number, number).await;
         }
         cluster
-            .commit_cluster_command(ClusterCommand::AdmitNodes {
+            .run_cluster_command(ClusterCommand::AdmitNodes {
                 nodes: vec![NodeId(15), NodeId(16)],
             })
             .await;
-        cluster.wait_for_full_reports(2).await;
+        cluster.wait_until_disks_reported_full(2).await;
         let repairs = [15, 16].map(|node| {
             cluster.nodes[&node]
                 .node
@@ -142,15 +142,15 @@ fn slot_move_completes_only_after_misplaced_shards_leave_the_new_node() {
         let shard_override = row.overrides[0];
         let excluded_disks = [
             Some(shard_override.disk),
-            map.home(&row, shard_override.index),
+            map.home_disk_of(&row, shard_override.index),
         ];
-        let index = ShardIndex::all()
-            .find(|index| !excluded_disks.contains(&map.home(&row, *index)))
+        let moved_shard_index = ShardIndex::all()
+            .find(|index| !excluded_disks.contains(&map.home_disk_of(&row, *index)))
             .unwrap();
-        let source_disk = map.home(&row, index).unwrap();
+        let source_disk = map.home_disk_of(&row, moved_shard_index).unwrap();
         let slot_move = SlotMove {
             group: row.group,
-            index,
+            index: moved_shard_index,
             from: source_disk,
             to: shard_override.disk,
         };
@@ -167,7 +167,7 @@ fn slot_move_completes_only_after_misplaced_shards_leave_the_new_node() {
 
         let (node_number, started_at) =
             (map.node_of(shard_override.disk).unwrap().0, Instant::now());
-        let first_repair = cluster.nodes[&node_number]
+        let destination_repair = cluster.nodes[&node_number]
             .node
             .start_repair(cluster.metadata.clone());
         let store = cluster.nodes[&node_number]
@@ -176,8 +176,8 @@ fn slot_move_completes_only_after_misplaced_shards_leave_the_new_node() {
             .unwrap();
         let key = ShardKey {
             stripe: row.id,
-            index,
-            digest: row.digests[index.get()],
+            index: moved_shard_index,
+            digest: row.digests[moved_shard_index.get()],
         };
         while store.verify_async(key).await != Ok(()) {
             assert!(started_at.elapsed() < REPAIR_TIMEOUT);
@@ -186,7 +186,10 @@ fn slot_move_completes_only_after_misplaced_shards_leave_the_new_node() {
         tokio::time::sleep(Duration::from_secs(1)).await;
         let map = cluster.metadata.refresh_map().await.unwrap();
         assert_eq!(
-            map.placement_group(row.group).unwrap().slot(index).sources,
+            map.placement_group(row.group)
+                .unwrap()
+                .slot(moved_shard_index)
+                .sources,
             [source_disk],
             "the slot must keep its source disk, or three shards would be on one node"
         );
@@ -200,7 +203,7 @@ fn slot_move_completes_only_after_misplaced_shards_leave_the_new_node() {
             .map(|(_, running_node)| running_node.node.start_repair(cluster.metadata.clone()))
             .collect();
         cluster.wait_until_repaired().await;
-        drop((first_repair, other_repairs, store));
+        drop((destination_repair, other_repairs, store));
         cluster.shut_down().await;
     });
 }

@@ -6,11 +6,11 @@ use std::io::Read;
 use std::sync::Arc;
 use tenfour_erasure::{block_sums, crc64};
 use tenfour_metadata_client::backup::{
-    Catalogue, GroupSnapshot, Sealer, chunk_shape, chunk_stripe_id, with_shape,
+    Catalogue, GroupSnapshot, Sealer, chunk_shape, chunk_stripe_id, stripe_id_with_shape,
 };
 use tenfour_node::offline_recovery::{IncompleteBackup, NodeAddress, RecoveryDisks};
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS};
-use tenfour_types::record::{header_bytes, shard_digest};
+use tenfour_types::record::{payload_offset_bytes, shard_digest};
 use tenfour_types::{LeaseId, MetaGroupId, Shape, ShardIndex, StripeId};
 
 /// Erasure-codes `bytes` as one stripe, and stores all but the first `lost_shard_count` shards on
@@ -52,7 +52,7 @@ async fn store_stripe(
             disk: DISK_ID,
             digest,
         };
-        let payload_offset = header_bytes(shard_bytes);
+        let payload_offset = payload_offset_bytes(shard_bytes);
         let fill_buffer = |buffer: &mut Buffer| {
             assert!(header.write(&block_crcs, crc64, &mut buffer[..payload_offset]));
             buffer[payload_offset..payload_offset + shard_bytes].copy_from_slice(payload);
@@ -64,9 +64,9 @@ async fn store_stripe(
 }
 
 #[test]
-fn backups_only_node_serves_restore_and_rejects_others() {
+fn backups_only_node_serves_restore_and_rejects_gateways() {
     run(async |provider| {
-        let mut cluster = Cluster::start(provider).await;
+        let mut cluster = NodeFixture::start(provider).await;
         let group_snapshot = GroupSnapshot {
             group: MetaGroupId(0),
             applied: 3,
@@ -80,7 +80,7 @@ fn backups_only_node_serves_restore_and_rejects_others() {
             created_ms: 1,
             snapshots: vec![group_snapshot],
         };
-        let mut client = cluster.client(provider).await;
+        let mut client = cluster.connect_client(provider).await;
         let sealer = Sealer::new(&cluster_key(), CLUSTER);
         for (chunk_number, content) in [(1, b"the state".to_vec()), (0, catalogue.to_bytes())] {
             let stripe = chunk_stripe_id(7, chunk_number);
@@ -136,7 +136,10 @@ fn backups_only_node_serves_restore_and_rejects_others() {
                     .unwrap();
                 assert_eq!(snapshot_bytes, b"the state");
                 let used_ids = disks.used_ids();
-                assert_eq!((used_ids.lease, used_ids.backup), (LeaseId(5), 7));
+                assert_eq!(
+                    (used_ids.lease, used_ids.highest_backup_number),
+                    (LeaseId(5), 7)
+                );
                 assert_eq!(used_ids.disks, [(NODE, DISK_ID)]);
                 assert_eq!(
                     disks.shards().count(),
@@ -150,10 +153,10 @@ fn backups_only_node_serves_restore_and_rejects_others() {
 }
 
 #[test]
-fn shortened_backup_survives_four_lost_shards_but_not_five() {
+fn backup_in_8_plus_4_stripes_survives_four_lost_shards_but_not_five() {
     run(async |provider| {
-        let cluster = Cluster::start(provider).await;
-        let mut client = cluster.client(provider).await;
+        let cluster = NodeFixture::start(provider).await;
+        let mut client = cluster.connect_client(provider).await;
         let content: Vec<u8> = (0..50_000_u32).map(|number| (number % 251) as u8).collect();
         let snapshot = GroupSnapshot {
             group: MetaGroupId(0),
@@ -174,7 +177,7 @@ fn shortened_backup_survives_four_lost_shards_but_not_five() {
                 (1, content.clone(), lost_shard_count),
                 (0, catalogue.to_bytes(), 4),
             ] {
-                let stripe = with_shape(
+                let stripe = stripe_id_with_shape(
                     chunk_stripe_id(backup_number, chunk_number),
                     Shape::new(8).unwrap(),
                 );

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::time::Instant;
 use tenfour_node::StartError;
 use tenfour_node::disk::{DiskOp, Faults, FaultyDisk, RealDisk};
-use tenfour_node::store::SUPERBLOCK;
+use tenfour_node::store::SUPERBLOCK_FILE_NAME;
 use tenfour_placement::ClusterMap;
 use tenfour_types::ClusterId;
 use tenfour_types::limits::SHARD_BYTES_MIN;
@@ -18,8 +18,8 @@ fn poisoned_disk_returns_error_and_is_reported() {
         let dir = tempfile::tempdir().unwrap();
         let disk = FaultyDisk::new(&dir.path().join("index"));
         let config = config(&dir, Provider::Shm);
-        let shared_disk = disk.clone();
-        let node = Node::start_with_disks(config, move |_| Ok(shared_disk.clone()))
+        let disk_for_node = disk.clone();
+        let node = Node::start_with_disks(config, move |_| Ok(disk_for_node.clone()))
             .await
             .unwrap();
         let mut client = Client::connect(
@@ -43,11 +43,17 @@ fn poisoned_disk_returns_error_and_is_reported() {
             flushes_before_failure: Some(0),
             ..Faults::default()
         });
-        assert_eq!(client.store(2, 4096).await, Err(ShardError::DiskOut));
+        assert_eq!(
+            client.store(2, 4096).await,
+            Err(ShardError::DiskOutOfService)
+        );
         poisoned_disks.changed().await.unwrap();
         assert_eq!(*poisoned_disks.borrow_and_update(), vec![DISK_ID]);
         assert!(!node.disk_statuses()[0].healthy && node.poison_reason(DISK_ID).is_some());
-        assert_eq!(client.store(2, 4096).await, Err(ShardError::DiskOut));
+        assert_eq!(
+            client.store(2, 4096).await,
+            Err(ShardError::DiskOutOfService)
+        );
         assert_eq!(
             client.fetch_and_verify(1, 4096).await,
             Ok(()),
@@ -67,14 +73,12 @@ fn full_disk_rejects_writes_and_serves_reads() {
     runtime.block_on(async {
         let dir = tempfile::tempdir().unwrap();
         let disk = FaultyDisk::new(&dir.path().join("index"));
-        let shared_disk = disk.clone();
-        let node =
-            Node::start_with_disks(
-                config(&dir, Provider::Shm),
-                move |_| Ok(shared_disk.clone()),
-            )
-            .await
-            .unwrap();
+        let disk_for_node = disk.clone();
+        let node = Node::start_with_disks(config(&dir, Provider::Shm), move |_| {
+            Ok(disk_for_node.clone())
+        })
+        .await
+        .unwrap();
         let hello = Hello {
             cluster: CLUSTER,
             node: NODE,
@@ -118,9 +122,9 @@ fn slow_disk_does_not_block_other_disks() {
         config.disks.push(slow_disk_config);
         let new_disk = |name: &str| FaultyDisk::new(&dir.path().join(name));
         let disks = [(DISK_ID, new_disk("fast")), (DiskId(8), new_disk("slow"))];
-        let shared_disks = disks.clone();
+        let disks_for_node = disks.clone();
         let open_disk = move |disk_config: &DiskConfig| {
-            Ok(shared_disks
+            Ok(disks_for_node
                 .iter()
                 .find(|(disk_id, _)| *disk_id == disk_config.id)
                 .unwrap()
@@ -145,10 +149,10 @@ fn slow_disk_does_not_block_other_disks() {
             ..Faults::default()
         });
         client
-            .write(0, |buffer| write_record(buffer, 2, 4096, DiskId(8)).1)
+            .write(0, |buffer| encode_record(buffer, 2, 4096, DiskId(8)).1)
             .await;
         client
-            .write(1, |buffer| write_record(buffer, 3, 4096, DISK_ID).1)
+            .write(1, |buffer| encode_record(buffer, 3, 4096, DISK_ID).1)
             .await;
         assert_eq!(client.next_stored().await, Some((1, Ok(()))));
         assert_eq!(client.next_stored().await, Some((0, Ok(()))));
@@ -162,14 +166,12 @@ fn storage_thread_panic_does_not_hang_peer() {
     runtime.block_on(async {
         let dir = tempfile::tempdir().unwrap();
         let disk = FaultyDisk::new(&dir.path().join("index"));
-        let shared_disk = disk.clone();
-        let node =
-            Node::start_with_disks(
-                config(&dir, Provider::Shm),
-                move |_| Ok(shared_disk.clone()),
-            )
-            .await
-            .unwrap();
+        let disk_for_node = disk.clone();
+        let node = Node::start_with_disks(config(&dir, Provider::Shm), move |_| {
+            Ok(disk_for_node.clone())
+        })
+        .await
+        .unwrap();
         let hello = Hello {
             cluster: CLUSTER,
             node: NODE,
@@ -183,7 +185,7 @@ fn storage_thread_panic_does_not_hang_peer() {
             ..Faults::default()
         });
         client
-            .write(0, |buffer| write_record(buffer, 2, 4096, DISK_ID).1)
+            .write(0, |buffer| encode_record(buffer, 2, 4096, DISK_ID).1)
             .await;
         assert_eq!(
             client.next_stored().await,
@@ -195,7 +197,10 @@ fn storage_thread_panic_does_not_hang_peer() {
             .await
             .unwrap();
         let mut client = Client::connect(&node, Provider::Shm, &hello).await.unwrap();
-        assert_eq!(client.store(3, 4096).await, Err(ShardError::DiskOut));
+        assert_eq!(
+            client.store(3, 4096).await,
+            Err(ShardError::DiskOutOfService)
+        );
         node.shutdown().await;
     });
 }
@@ -421,7 +426,7 @@ fn slow_opening_disk_does_not_block_others() {
             [(SLOW_DISK, true)]
         );
         assert!(
-            offline_disks[0].dir.ends_with("slow") && !node.is_opening(),
+            offline_disks[0].dir.ends_with("slow") && !node.is_waiting_for_first_disk(),
             "the node must be up with its other disk"
         );
         assert_eq!(
@@ -540,7 +545,7 @@ fn locked_disk_is_served_once_released() {
         Node::start(config.clone()).await.unwrap().shutdown().await;
         // Hold the disk's lock. This simulates a killed node process that cannot exit because
         // another disk hangs.
-        let superblock = std::fs::File::open(locked_dir.join(SUPERBLOCK)).unwrap();
+        let superblock = std::fs::File::open(locked_dir.join(SUPERBLOCK_FILE_NAME)).unwrap();
         superblock.lock().unwrap();
         let node = Node::start(config).await.unwrap();
         let reason = loop {

@@ -5,7 +5,7 @@ mod disks;
 mod peers;
 mod shards;
 
-use crate::support::{CLUSTER, DISK_ID, NODE, header_for, payload, write_record};
+use crate::support::{CLUSTER, DISK_ID, NODE, encode_record, header_for, payload};
 use bytes::Bytes;
 use std::time::Duration;
 use tenfour_node::{DiskConfig, Node, NodeConfig};
@@ -15,12 +15,12 @@ use tenfour_rdma::{
 };
 use tenfour_types::limits::SHARD_BYTES_MAX;
 use tenfour_types::record::{RECORD_BYTES_MAX, ShardHeader};
-use tenfour_types::shard_service::{FromNode, Hello, ShardError, ShardRef, ShardTable, ToNode};
+use tenfour_types::shard_service::{FromNode, Hello, ShardChecksums, ShardError, ShardRef, ToNode};
 use tenfour_types::{DiskId, Epoch, Wire};
 
 const GRANT_TTL: Duration = Duration::from_secs(30);
 
-struct Cluster {
+struct NodeFixture {
     node: Option<Node>,
     config: NodeConfig,
     _dir: tempfile::TempDir,
@@ -50,7 +50,7 @@ fn config(dir: &tempfile::TempDir, provider: Provider) -> NodeConfig {
     config
 }
 
-impl Cluster {
+impl NodeFixture {
     async fn start(provider: Provider) -> Self {
         Self::start_with_staging_bytes(provider, 40 << 20).await
     }
@@ -73,7 +73,7 @@ impl Cluster {
         self.node.as_ref().unwrap()
     }
 
-    async fn client(&self, provider: Provider) -> Client {
+    async fn connect_client(&self, provider: Provider) -> Client {
         Client::connect(
             self.node(),
             provider,
@@ -96,7 +96,7 @@ impl Cluster {
 struct Client {
     domain: Domain,
     connection: Connection,
-    slots: Vec<Remote>,
+    staging_slots: Vec<Remote>,
     epoch: Epoch,
     last_request_id: u32,
 }
@@ -130,14 +130,14 @@ impl Client {
         let mut client = Self {
             domain,
             connection,
-            slots: Vec::new(),
+            staging_slots: Vec::new(),
             epoch: Epoch(0),
             last_request_id: 0,
         };
         let FromNode::Slots { slots, epoch } = client.next_message().await.unwrap() else {
             panic!("expected Slots as the first message")
         };
-        (client.slots, client.epoch) = (slots, epoch);
+        (client.staging_slots, client.epoch) = (slots, epoch);
         Ok(client)
     }
 
@@ -171,7 +171,7 @@ impl Client {
         let mut buffer = self.domain.pool().lease(RECORD_BYTES_MAX).await.unwrap();
         let length = fill(&mut buffer);
         let source = buffer.freeze().slice(0..length).unwrap();
-        let destination = self.slots[usize::from(slot)]
+        let destination = self.staging_slots[usize::from(slot)]
             .subrange(0, length as u32)
             .unwrap();
         drop(
@@ -191,7 +191,8 @@ impl Client {
                 result,
                 next_grant,
             } => {
-                let old_grant = std::mem::replace(&mut self.slots[usize::from(slot)], next_grant);
+                let old_grant =
+                    std::mem::replace(&mut self.staging_slots[usize::from(slot)], next_grant);
                 assert_ne!(
                     old_grant.key, next_grant.key,
                     "the slot's new grant must have a new key"
@@ -202,18 +203,18 @@ impl Client {
         }
     }
 
-    async fn store(&mut self, number: u64, shard_bytes: usize) -> Result<(), ShardError> {
-        self.store_on_disk(number, shard_bytes, DISK_ID).await
+    async fn store(&mut self, shard_number: u64, shard_bytes: usize) -> Result<(), ShardError> {
+        self.store_on_disk(shard_number, shard_bytes, DISK_ID).await
     }
 
     async fn store_on_disk(
         &mut self,
-        number: u64,
+        shard_number: u64,
         shard_bytes: usize,
         disk_id: DiskId,
     ) -> Result<(), ShardError> {
         self.write(0, |buffer| {
-            write_record(buffer, number, shard_bytes, disk_id).1
+            encode_record(buffer, shard_number, shard_bytes, disk_id).1
         })
         .await;
         let (slot, result) = self.next_stored().await.unwrap();
@@ -226,7 +227,7 @@ impl Client {
         shard: ShardRef,
         offset: u32,
         bytes: u32,
-    ) -> Result<(Vec<u8>, ShardTable), ShardError> {
+    ) -> Result<(Vec<u8>, ShardChecksums), ShardError> {
         let request_id = self.next_request_id();
         let buffer = self.domain.pool().lease(bytes as usize).await.unwrap();
         let grant = self
@@ -289,7 +290,7 @@ impl Client {
         &mut self,
         shard: ShardRef,
         shard_bytes: usize,
-    ) -> Result<(Vec<u8>, ShardTable), ShardError> {
+    ) -> Result<(Vec<u8>, ShardChecksums), ShardError> {
         let request_id = self.next_request_id();
         let buffer = self.domain.pool().lease(shard_bytes).await.unwrap();
         let grant = self
@@ -317,13 +318,13 @@ impl Client {
 
     async fn fetch_and_verify(
         &mut self,
-        number: u64,
+        shard_number: u64,
         shard_bytes: usize,
     ) -> Result<(), ShardError> {
         let (data, table) = self
-            .fetch(shard_ref(number, shard_bytes), 0, shard_bytes as u32)
+            .fetch(shard_ref(shard_number, shard_bytes), 0, shard_bytes as u32)
             .await?;
-        assert!(data == payload(number, shard_bytes));
+        assert!(data == payload(shard_number, shard_bytes));
         assert_eq!(
             table.block_sums,
             tenfour_erasure::block_sums(&data).to_vec()
@@ -332,14 +333,14 @@ impl Client {
     }
 }
 
-fn shard_ref(number: u64, shard_bytes: usize) -> ShardRef {
+fn shard_ref(shard_number: u64, shard_bytes: usize) -> ShardRef {
     let ShardHeader {
         stripe,
         index,
         disk,
         digest,
         ..
-    } = header_for(number, &payload(number, shard_bytes), DISK_ID);
+    } = header_for(shard_number, &payload(shard_number, shard_bytes), DISK_ID);
     ShardRef {
         stripe,
         index,

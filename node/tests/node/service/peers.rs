@@ -34,15 +34,15 @@ fn map_at_epoch(epoch: u64, first_slot_disk: DiskId, node_state: NodeState) -> A
         groups: vec![PlacementGroup {
             slots: std::array::from_fn(make_slot),
         }],
-        node_losses: 0,
+        target_node_tolerance: 0,
     })
 }
 
 #[test]
-fn stale_epoch_is_rejected_after_slot_move_and_node_marked_out_serves_nothing() {
+fn requests_are_rejected_on_stale_epoch_or_when_node_is_out() {
     run(async |provider| {
-        let cluster = Cluster::start(provider).await;
-        let mut client = cluster.client(provider).await;
+        let cluster = NodeFixture::start(provider).await;
+        let mut client = cluster.connect_client(provider).await;
         let node = cluster.node();
         let shard_bytes = SHARD_BYTES_MIN;
         // The test records carry epoch 1.
@@ -99,11 +99,11 @@ fn stale_epoch_is_rejected_after_slot_move_and_node_marked_out_serves_nothing() 
             client
                 .fetch_at_epoch(4, shard_ref(2, shard_bytes), shard_bytes)
                 .await,
-            Err(ShardError::DiskOut)
+            Err(ShardError::DiskOutOfService)
         );
         assert_eq!(
             client.fetch_and_verify(2, shard_bytes).await,
-            Err(ShardError::DiskOut)
+            Err(ShardError::DiskOutOfService)
         );
     });
 }
@@ -111,10 +111,10 @@ fn stale_epoch_is_rejected_after_slot_move_and_node_marked_out_serves_nothing() 
 #[test]
 fn protocol_violation_closes_only_that_connection() {
     run(async |provider| {
-        let cluster = Cluster::start(provider).await;
-        let mut good_client = cluster.client(provider).await;
+        let cluster = NodeFixture::start(provider).await;
+        let mut good_client = cluster.connect_client(provider).await;
         for case in 0..4 {
-            let mut bad_client = cluster.client(provider).await;
+            let mut bad_client = cluster.connect_client(provider).await;
             let empty_buffer = bad_client
                 .domain
                 .pool()
@@ -137,7 +137,7 @@ fn protocol_violation_closes_only_that_connection() {
                             .connection
                             .post_write(
                                 empty_buffer,
-                                bad_client.slots[0].subrange(0, 0).unwrap(),
+                                bad_client.staging_slots[0].subrange(0, 0).unwrap(),
                                 Some(9999),
                             )
                             .await,
@@ -148,7 +148,7 @@ fn protocol_violation_closes_only_that_connection() {
                         .connection
                         .post_write(
                             empty_buffer,
-                            bad_client.slots[0].subrange(0, 0).unwrap(),
+                            bad_client.staging_slots[0].subrange(0, 0).unwrap(),
                             Some(1 << 20),
                         )
                         .await,
@@ -162,7 +162,7 @@ fn protocol_violation_closes_only_that_connection() {
             }
             assert_eq!(bad_client.next_message().await, None, "case {case}");
             assert_eq!(good_client.store(case, 4096).await, Ok(()));
-            bad_client.slots.clear();
+            bad_client.staging_slots.clear();
         }
     });
 }
@@ -170,7 +170,7 @@ fn protocol_violation_closes_only_that_connection() {
 #[test]
 fn peers_of_another_cluster_or_for_another_node_are_rejected() {
     run(async |provider| {
-        let cluster = Cluster::start(provider).await;
+        let cluster = NodeFixture::start(provider).await;
         let foreign_hellos =
             [(ClusterId([1; 16]), NODE), (CLUSTER, NodeId(99))].map(|(cluster, node)| Hello {
                 cluster,
@@ -203,9 +203,9 @@ fn peers_of_another_cluster_or_for_another_node_are_rejected() {
 }
 
 #[test]
-fn disconnected_clients_leak_no_slots() {
+fn disconnected_clients_leak_no_staging_slots() {
     run(async |provider| {
-        let cluster = Cluster::start(provider).await;
+        let cluster = NodeFixture::start(provider).await;
         // Each client takes 16 staging slots, and only 30 MiB of staging memory is available. If a
         // disconnected client's slots leaked, the next client would get fewer than 16.
         for round in 0..12_u64 {
@@ -216,7 +216,7 @@ fn disconnected_clients_leak_no_slots() {
                     will_store: true,
                 };
                 match Client::connect(cluster.node(), provider, &hello).await {
-                    Ok(client) if client.slots.len() == 16 => break client,
+                    Ok(client) if client.staging_slots.len() == 16 => break client,
                     // The node has not released the previous client's slots yet.
                     _ => tokio::time::sleep(Duration::from_millis(20)).await,
                 }
@@ -224,26 +224,29 @@ fn disconnected_clients_leak_no_slots() {
             for slot in 0..round as u16 {
                 client
                     .write(slot, |buffer| {
-                        write_record(buffer, 100 * round + u64::from(slot), 40_000, DISK_ID).1
+                        encode_record(buffer, 100 * round + u64::from(slot), 40_000, DISK_ID).1
                     })
                     .await;
             }
             drop(client);
         }
-        let mut client = cluster.client(provider).await;
+        let mut client = cluster.connect_client(provider).await;
         assert_eq!(client.store(1, 4096).await, Ok(()));
     });
 }
 
 #[test]
-fn twenty_gateways_can_connect_and_the_first_three_get_all_slots() {
+fn twenty_gateways_connect_and_first_three_get_16_staging_slots_each() {
     run(async |provider| {
-        let cluster = Cluster::start_with_staging_bytes(provider, 96 << 20).await;
+        let cluster = NodeFixture::start_with_staging_bytes(provider, 96 << 20).await;
         let mut clients = Vec::new();
         for _ in 0..20 {
-            clients.push(cluster.client(provider).await);
+            clients.push(cluster.connect_client(provider).await);
         }
-        let slot_counts: Vec<usize> = clients.iter().map(|client| client.slots.len()).collect();
+        let slot_counts: Vec<usize> = clients
+            .iter()
+            .map(|client| client.staging_slots.len())
+            .collect();
         assert!(
             slot_counts.starts_with(&[16, 16, 16]) && slot_counts.iter().all(|slots| *slots > 0),
             "{slot_counts:?}"

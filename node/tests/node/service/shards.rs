@@ -7,13 +7,13 @@ use std::sync::Arc;
 use tenfour_node::store::{FIRST_RECORD_OFFSET, ShardKey, file_name};
 use tenfour_placement::ClusterMap;
 use tenfour_types::limits::{CRC_BLOCK_BYTES, SHARD_BYTES_MIN, TOTAL_SHARDS};
-use tenfour_types::record::{TABLE_OFFSET, header_bytes, record_bytes};
+use tenfour_types::record::{TABLE_OFFSET, payload_offset_bytes, record_bytes};
 use tenfour_types::{
     Digest, LeaseId, MetaGroupId, PlacementGroupId, ShardIndex, StripeId, StripeRow,
 };
 
 /// Returns the row of a stripe whose shards are not stored anywhere.
-fn lost_stripe() -> StripeRow {
+fn lost_stripe_row() -> StripeRow {
     StripeRow {
         id: StripeId {
             meta_group: MetaGroupId(1),
@@ -32,13 +32,13 @@ fn lost_stripe() -> StripeRow {
 #[test]
 fn shard_round_trips_and_survives_restart() {
     run(async |provider| {
-        let mut cluster = Cluster::start(provider).await;
+        let mut cluster = NodeFixture::start(provider).await;
         cluster.node().set_map(&Arc::new(ClusterMap {
             epoch: Epoch(6),
             ..ClusterMap::default()
         }));
-        let mut client = cluster.client(provider).await;
-        assert_eq!((client.slots.len(), client.epoch), (16, Epoch(6)));
+        let mut client = cluster.connect_client(provider).await;
+        assert_eq!((client.staging_slots.len(), client.epoch), (16, Epoch(6)));
         let shard_sizes = [SHARD_BYTES_MIN, 64, 100_032, SHARD_BYTES_MAX];
         for (number, bytes) in shard_sizes.into_iter().enumerate() {
             assert_eq!(client.store(number as u64, bytes).await, Ok(()));
@@ -66,7 +66,7 @@ fn shard_round_trips_and_survives_restart() {
             );
             if !is_restarted {
                 cluster.restart().await;
-                client = cluster.client(provider).await;
+                client = cluster.connect_client(provider).await;
             }
         }
         cluster.node.take().unwrap().shutdown().await;
@@ -74,16 +74,16 @@ fn shard_round_trips_and_survives_restart() {
 }
 
 #[test]
-fn concurrent_stores_share_flushes() {
+fn concurrent_shard_writes_share_flushes() {
     run(async |provider| {
-        let cluster = Cluster::start(provider).await;
-        let mut client = cluster.client(provider).await;
+        let cluster = NodeFixture::start(provider).await;
+        let mut client = cluster.connect_client(provider).await;
         for round in 0..4 {
             for slot in 0..16_u16 {
                 let number = round * 100 + u64::from(slot);
                 client
                     .write(slot, |buffer| {
-                        write_record(buffer, number, SHARD_BYTES_MIN, DISK_ID).1
+                        encode_record(buffer, number, SHARD_BYTES_MIN, DISK_ID).1
                     })
                     .await;
             }
@@ -111,8 +111,8 @@ fn concurrent_stores_share_flushes() {
 #[test]
 fn concurrent_fetches_all_complete() {
     run(async |provider| {
-        let cluster = Cluster::start(provider).await;
-        let mut client = cluster.client(provider).await;
+        let cluster = NodeFixture::start(provider).await;
+        let mut client = cluster.connect_client(provider).await;
         for number in 0..4 {
             assert_eq!(client.store(number, SHARD_BYTES_MAX).await, Ok(()));
         }
@@ -149,17 +149,17 @@ fn concurrent_fetches_all_complete() {
 }
 
 #[test]
-fn invalid_request_returns_error_and_slot_stays_usable() {
+fn invalid_request_returns_error_and_staging_slot_stays_usable() {
     run(async |provider| {
-        let cluster = Cluster::start(provider).await;
-        let mut client = cluster.client(provider).await;
+        let cluster = NodeFixture::start(provider).await;
+        let mut client = cluster.connect_client(provider).await;
         assert_eq!(
             client.store_on_disk(1, 4096, DiskId(99)).await,
             Err(ShardError::UnknownDisk)
         );
         let record_with_flipped_bit = |offset: usize| {
             move |buffer: &mut Buffer| {
-                let (_, length) = write_record(buffer, 1, 4096, DISK_ID);
+                let (_, length) = encode_record(buffer, 1, 4096, DISK_ID);
                 buffer[offset] ^= 1;
                 length
             }
@@ -175,7 +175,7 @@ fn invalid_request_returns_error_and_slot_stays_usable() {
         for length in [0, 1, 127, 500] {
             client
                 .write(0, |buffer| {
-                    write_record(buffer, 1, 4096, DISK_ID);
+                    encode_record(buffer, 1, 4096, DISK_ID);
                     length
                 })
                 .await;
@@ -203,7 +203,7 @@ fn invalid_request_returns_error_and_slot_stays_usable() {
                     .freeze()
                     .slice(0..0)
                     .unwrap(),
-                client.slots[0].subrange(0, 0).unwrap(),
+                client.staging_slots[0].subrange(0, 0).unwrap(),
                 Some(0),
             )
             .await
@@ -265,7 +265,7 @@ fn invalid_request_returns_error_and_slot_stays_usable() {
             })
         );
         // Repair is not running on this node, so the node rejects requests to reconstruct a shard.
-        let (row, index) = (Box::new(lost_stripe()), ShardIndex::new(2).unwrap());
+        let (row, index) = (Box::new(lost_stripe_row()), ShardIndex::new(2).unwrap());
         let buffer = client.domain.pool().lease(4096).await.unwrap();
         let grant = client
             .connection
@@ -317,9 +317,9 @@ fn invalid_request_returns_error_and_slot_stays_usable() {
 #[test]
 fn unverified_fetch_skips_checks_until_copy_is_marked_damaged() {
     run(async |provider| {
-        let (shard_bytes, cluster) = (40_000, Cluster::start(provider).await);
+        let (shard_bytes, cluster) = (40_000, NodeFixture::start(provider).await);
         let disk_store = cluster.node().disk(DISK_ID).unwrap();
-        let mut client = cluster.client(provider).await;
+        let mut client = cluster.connect_client(provider).await;
         for number in [1, 2] {
             assert_eq!(client.store(number, shard_bytes).await, Ok(()));
         }
@@ -344,7 +344,7 @@ fn unverified_fetch_skips_checks_until_copy_is_marked_damaged() {
             file.read_exact_at(&mut byte, offset).unwrap();
             file.write_all_at(&[byte[0] ^ 8], offset).unwrap();
         };
-        flip_bit(header_bytes(shard_bytes) + 20_000);
+        flip_bit(payload_offset_bytes(shard_bytes) + 20_000);
         let (data, table) = client
             .fetch_unverified(shard_ref(1, shard_bytes), shard_bytes)
             .await

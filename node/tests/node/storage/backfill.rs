@@ -5,7 +5,7 @@ use super::{SEGMENT_BYTES, SMALL_BYTES};
 use crate::damaged::{retry_until_rebuilt, retry_while_busy};
 use crate::support::{
     Fixture, TestStore, create, delete, fetch, key, open, open_with_backfill, settings,
-    start_store, store, verify, wait,
+    start_shard_write, store, verify, wait,
 };
 use std::time::Duration;
 use tenfour_node::disk::{Disk as _, Faults};
@@ -24,7 +24,7 @@ fn slow_read_faults() -> Faults {
 
 fn store_shards(disk_store: &TestStore, numbers: impl Iterator<Item = u64>) {
     let result_receivers: Vec<_> = numbers
-        .map(|number| start_store(disk_store, number, SMALL_BYTES))
+        .map(|number| start_shard_write(disk_store, number, SMALL_BYTES))
         .collect();
     assert!(
         result_receivers
@@ -81,7 +81,7 @@ fn assert_contents(
 }
 
 #[test]
-fn rebuilding_disk_accepts_stores_and_never_reports_not_found() {
+fn disk_accepts_writes_and_never_reports_not_found_during_index_rebuild() {
     let (mut fixture, disk_settings) = (Fixture::new(), settings(SEGMENT_BYTES, 100));
     let disk_store = create(fixture.disk.clone(), disk_settings).unwrap();
     store_shards(&disk_store, 0..1000);
@@ -156,9 +156,9 @@ fn wait_for_scanned_segments(disk_store: &TestStore, segment_count: u64) -> u64 
         let progress = disk_store
             .rebuild_progress()
             .expect("the rebuild should still be running");
-        match progress.segments() {
-            (segments_read, total_segments)
-                if total_segments > 0 && segments_read >= segment_count =>
+        match progress.segment_counts() {
+            (segments_scanned, total_segments)
+                if total_segments > 0 && segments_scanned >= segment_count =>
             {
                 return total_segments;
             }
@@ -168,7 +168,7 @@ fn wait_for_scanned_segments(disk_store: &TestStore, segment_count: u64) -> u64 
 }
 
 #[test]
-fn rebuild_resumes_after_restart() {
+fn index_rebuild_resumes_after_restart() {
     for feature_level in [Level(2), Level::NEWEST] {
         let (mut fixture, disk_settings) = (Fixture::new(), settings(SEGMENT_BYTES, 100));
         let disk_store = create(fixture.disk.clone(), disk_settings).unwrap();
@@ -243,7 +243,7 @@ fn unindexed_segment_is_not_reused() {
     let disk_store = open_with_backfill(fixture.disk.clone(), disk_settings, 0).unwrap();
     // Write more shards than fit on the disk.
     let result_receivers: Vec<_> = (1000..2000)
-        .map(|number| start_store(&disk_store, number, SMALL_BYTES))
+        .map(|number| start_shard_write(&disk_store, number, SMALL_BYTES))
         .collect();
     let stored_numbers: Vec<u64> = (1000..)
         .zip(&result_receivers)

@@ -193,7 +193,7 @@ fn only_requested_blocks_are_verified() {
 }
 
 #[test]
-fn stale_and_misdirected_records_are_recognised() {
+fn lost_and_misdirected_writes_are_detected() {
     let fixture = Fixture::new();
     let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
     assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
@@ -253,8 +253,8 @@ fn read_error_fails_only_that_read() {
         fail_reads: true,
         ..Faults::default()
     });
-    assert_eq!(fetch(&disk_store, 1, SMALL_BYTES), Err(ShardError::Disk));
-    assert_eq!(verify(&disk_store, 1, SMALL_BYTES), Err(ShardError::Disk));
+    assert_eq!(fetch(&disk_store, 1, SMALL_BYTES), Err(ShardError::DiskIo));
+    assert_eq!(verify(&disk_store, 1, SMALL_BYTES), Err(ShardError::DiskIo));
     fixture.disk.set_faults(Faults::default());
     assert_eq!(fetch(&disk_store, 1, SMALL_BYTES), Ok(()));
     assert!(disk_store.status().healthy);
@@ -304,7 +304,7 @@ fn damaged_segment_header_affects_no_other_segment() {
 }
 
 #[test]
-fn lost_active_segment_affects_no_others_across_reopens() {
+fn losing_active_segment_keeps_other_segments_across_reopens() {
     let (mut fixture, disk_settings) = (Fixture::new(), settings(SEGMENT_BYTES, 8));
     let disk_store = create(fixture.disk.clone(), disk_settings).unwrap();
     let records_per_segment =
@@ -425,8 +425,8 @@ fn one_unreadable_copy_is_queued_for_repair_but_many_poison_the_disk() {
         fail_reads: true,
         ..Faults::default()
     });
-    assert!((0..20).all(|_| verify(&disk_store, 0, SMALL_BYTES) == Err(ShardError::Disk)));
-    assert_eq!(fetch(&disk_store, 1, SMALL_BYTES), Err(ShardError::Disk));
+    assert!((0..20).all(|_| verify(&disk_store, 0, SMALL_BYTES) == Err(ShardError::DiskIo)));
+    assert_eq!(fetch(&disk_store, 1, SMALL_BYTES), Err(ShardError::DiskIo));
     let mut damaged_keys = disk_store.damaged_keys();
     damaged_keys.sort_unstable();
     assert_eq!(damaged_keys, [key(0, SMALL_BYTES), key(1, SMALL_BYTES)]);
@@ -449,8 +449,10 @@ fn one_unreadable_copy_is_queued_for_repair_but_many_poison_the_disk() {
         fail_reads: true,
         ..Faults::default()
     });
-    assert!((0..8).all(|number| verify(&disk_store, number, SMALL_BYTES) == Err(ShardError::Disk)));
-    assert_eq!(verify(&disk_store, 8, SMALL_BYTES), Err(ShardError::Disk));
+    assert!(
+        (0..8).all(|number| verify(&disk_store, number, SMALL_BYTES) == Err(ShardError::DiskIo))
+    );
+    assert_eq!(verify(&disk_store, 8, SMALL_BYTES), Err(ShardError::DiskIo));
     assert!(
         disk_store.is_poisoned(),
         "nine unreadable copies must poison the disk"
@@ -501,7 +503,7 @@ fn damage_list_includes_missing_shards_and_excludes_unreferenced_ones() {
 }
 
 #[test]
-fn stores_are_not_deduplicated_when_damage_list_overflows() {
+fn writes_are_not_deduplicated_when_damage_list_overflows() {
     let fixture = Fixture::new();
     let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
     assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));

@@ -4,7 +4,7 @@
 use super::{SEGMENT_BYTES, SMALL_BYTES};
 use crate::support::{CLUSTER, DISK_ID, Fixture, NODE, create, open, remove_dir, settings, store};
 use tenfour_node::disk::{Faults, RealDisk};
-use tenfour_node::store::{DiskSettings, OpenError, SUPERBLOCK};
+use tenfour_node::store::{DiskSettings, OpenError, SUPERBLOCK_FILE_NAME};
 use tenfour_types::shard_service::ShardError;
 use tenfour_types::{ClusterId, DiskId, NodeId};
 
@@ -14,7 +14,10 @@ fn removed_directory_is_detected_before_acknowledgement() {
     let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
     assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
     fixture.disk.remove_dir();
-    assert_eq!(store(&disk_store, 2, SMALL_BYTES), Err(ShardError::DiskOut));
+    assert_eq!(
+        store(&disk_store, 2, SMALL_BYTES),
+        Err(ShardError::DiskOutOfService)
+    );
     assert!(disk_store.is_poisoned());
 }
 
@@ -30,20 +33,27 @@ fn removed_moved_or_replaced_real_directory_is_detected() {
             "removed" => remove_dir(&disk_dir),
             "moved" => std::fs::rename(&disk_dir, dir.path().join("elsewhere")).unwrap(),
             "linked" => {
-                std::fs::hard_link(disk_dir.join(SUPERBLOCK), dir.path().join("second name"))
-                    .unwrap();
+                std::fs::hard_link(
+                    disk_dir.join(SUPERBLOCK_FILE_NAME),
+                    dir.path().join("second name"),
+                )
+                .unwrap();
             }
             _ => {
                 let copy_dir_path = dir.path().join("copy");
                 std::fs::create_dir(&copy_dir_path).unwrap();
-                std::fs::copy(disk_dir.join(SUPERBLOCK), copy_dir_path.join(SUPERBLOCK)).unwrap();
+                std::fs::copy(
+                    disk_dir.join(SUPERBLOCK_FILE_NAME),
+                    copy_dir_path.join(SUPERBLOCK_FILE_NAME),
+                )
+                .unwrap();
                 remove_dir(&disk_dir);
                 std::fs::rename(copy_dir_path, &disk_dir).unwrap();
             }
         }
         assert_eq!(
             store(&disk_store, 2, SMALL_BYTES),
-            Err(ShardError::DiskOut),
+            Err(ShardError::DiskOutOfService),
             "{case}"
         );
         assert!(disk_store.poison_reason().is_some(), "{case}");
@@ -51,7 +61,7 @@ fn removed_moved_or_replaced_real_directory_is_detected() {
 }
 
 #[test]
-fn foreign_directory_is_rejected() {
+fn directory_without_matching_superblock_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let open_disk = || RealDisk::open(dir.path()).unwrap();
     let disk_settings = settings(8 << 20, 4);
@@ -95,7 +105,7 @@ fn foreign_directory_is_rejected() {
             })
         ));
     }
-    let superblock_path = dir.path().join(SUPERBLOCK);
+    let superblock_path = dir.path().join(SUPERBLOCK_FILE_NAME);
     let intact_bytes = std::fs::read(&superblock_path).unwrap();
     let mut bytes_with_one_bad_copy = intact_bytes.clone();
     bytes_with_one_bad_copy[..4096].fill(0xff);

@@ -3,8 +3,8 @@
 
 use super::{SEGMENT_BYTES, SMALL_BYTES};
 use crate::support::{
-    DISK_ID, Fixture, create, delete, fetch, key, open, settings, start_store, start_verify, store,
-    verify, wait,
+    DISK_ID, Fixture, create, delete, fetch, key, open, settings, start_shard_write, start_verify,
+    store, verify, wait,
 };
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -41,7 +41,7 @@ fn group_flush_precedes_every_acknowledgement() {
     });
     let initial_flush_count = disk_store.status().flushes;
     let result_receivers: Vec<_> = (100..200)
-        .map(|number| start_store(&disk_store, number, SMALL_BYTES))
+        .map(|number| start_shard_write(&disk_store, number, SMALL_BYTES))
         .collect();
     assert!(
         result_receivers
@@ -56,7 +56,7 @@ fn group_flush_precedes_every_acknowledgement() {
 }
 
 #[test]
-fn large_records_are_written_once_and_survive_power_cuts() {
+fn large_records_skip_prezeroing_and_survive_power_cuts() {
     for seed in 0..3 {
         let mut fixture = Fixture::new();
         let disk_store = create(fixture.disk.clone(), settings(64 << 20, 2)).unwrap();
@@ -118,11 +118,17 @@ fn failed_flush_acknowledges_nothing_and_poisons_permanently() {
         flushes_before_failure: Some(0),
         ..Faults::default()
     });
-    assert_eq!(store(&disk_store, 2, SMALL_BYTES), Err(ShardError::DiskOut));
+    assert_eq!(
+        store(&disk_store, 2, SMALL_BYTES),
+        Err(ShardError::DiskOutOfService)
+    );
     // The device's next flush would succeed, but the disk store must not retry: the failed flush
     // may have dropped the data.
     let (write_count, flush_count) = fixture.disk.write_and_flush_counts();
-    assert_eq!(store(&disk_store, 3, SMALL_BYTES), Err(ShardError::DiskOut));
+    assert_eq!(
+        store(&disk_store, 3, SMALL_BYTES),
+        Err(ShardError::DiskOutOfService)
+    );
     assert_eq!(
         fetch(&disk_store, 1, SMALL_BYTES),
         Ok(()),
@@ -134,12 +140,12 @@ fn failed_flush_acknowledges_nothing_and_poisons_permanently() {
     );
     assert_eq!(
         verify(&disk_store, 1, SMALL_BYTES),
-        Err(ShardError::DiskOut),
+        Err(ShardError::DiskOutOfService),
         "a copy on a poisoned disk must not count as verified"
     );
     assert_eq!(
         delete(&disk_store, vec![key(1, SMALL_BYTES)]),
-        Err(ShardError::DiskOut)
+        Err(ShardError::DiskOutOfService)
     );
     assert!(!disk_store.status().healthy);
     assert!(disk_store.poison_reason().unwrap().contains("flush"));
@@ -178,7 +184,10 @@ fn failed_or_torn_write_poisons_and_leaves_no_partial_shard() {
                 ..faults
             }
         });
-        assert_eq!(store(&disk_store, 2, 40_000), Err(ShardError::DiskOut));
+        assert_eq!(
+            store(&disk_store, 2, 40_000),
+            Err(ShardError::DiskOutOfService)
+        );
         drop(disk_store);
         for seed in 0..8 {
             let mut restarted_fixture = Fixture {
@@ -202,7 +211,7 @@ fn failed_or_torn_write_poisons_and_leaves_no_partial_shard() {
 }
 
 #[test]
-fn recovery_flushes_unflushed_records() {
+fn recovery_flushes_records_left_in_page_cache() {
     let mut fixture = Fixture::new();
     let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
     assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
@@ -212,7 +221,7 @@ fn recovery_flushes_unflushed_records() {
         ..Faults::default()
     });
     let (initial_write_count, _) = fixture.disk.write_and_flush_counts();
-    let result_receiver = start_store(&disk_store, 2, SMALL_BYTES);
+    let result_receiver = start_shard_write(&disk_store, 2, SMALL_BYTES);
     while fixture.disk.write_and_flush_counts().0 == initial_write_count {
         std::thread::sleep(Duration::from_millis(1));
     }
@@ -271,7 +280,9 @@ fn storage_thread_panic_poisons_disk_and_fails_waiters() {
         let result_receivers: Vec<_> = (1..200)
             .map(|number| match operation {
                 DiskOp::Read => start_verify(&disk_store, 0, SMALL_BYTES),
-                DiskOp::Create | DiskOp::Write => start_store(&disk_store, number, SMALL_BYTES),
+                DiskOp::Create | DiskOp::Write => {
+                    start_shard_write(&disk_store, number, SMALL_BYTES)
+                }
             })
             .collect();
         let results: Vec<_> = result_receivers
@@ -286,7 +297,7 @@ fn storage_thread_panic_poisons_disk_and_fails_waiters() {
         );
         // The disk is poisoned first, and stops serving reads shortly afterwards.
         for _ in 0..500 {
-            if fetch(&disk_store, 0, SMALL_BYTES) == Err(ShardError::DiskOut) {
+            if fetch(&disk_store, 0, SMALL_BYTES) == Err(ShardError::DiskOutOfService) {
                 break;
             }
             std::thread::sleep(Duration::from_millis(10));
@@ -295,14 +306,17 @@ fn storage_thread_panic_poisons_disk_and_fails_waiters() {
             disk_store.poison_reason().unwrap().contains("panicked"),
             "{operation:?}"
         );
-        assert_eq!(fetch(&disk_store, 0, SMALL_BYTES), Err(ShardError::DiskOut));
+        assert_eq!(
+            fetch(&disk_store, 0, SMALL_BYTES),
+            Err(ShardError::DiskOutOfService)
+        );
         assert_eq!(
             store(&disk_store, 500, SMALL_BYTES),
-            Err(ShardError::DiskOut)
+            Err(ShardError::DiskOutOfService)
         );
         assert_eq!(
             delete(&disk_store, vec![key(0, SMALL_BYTES)]),
-            Err(ShardError::DiskOut)
+            Err(ShardError::DiskOutOfService)
         );
         drop(disk_store);
         assert_eq!(poison_call_count.load(Ordering::SeqCst), 1, "{operation:?}");
@@ -319,7 +333,10 @@ fn recovery_rewrites_records_whose_flush_failed() {
         flushes_before_failure: Some(0),
         ..Faults::default()
     });
-    assert_eq!(store(&disk_store, 2, SMALL_BYTES), Err(ShardError::DiskOut));
+    assert_eq!(
+        store(&disk_store, 2, SMALL_BYTES),
+        Err(ShardError::DiskOutOfService)
+    );
     // Crash the process before it can report the disk as poisoned. The record is still readable
     // from the page cache. But the failed flush marked its pages clean, so another flush would
     // succeed without writing them.
@@ -339,7 +356,7 @@ fn recovery_rewrites_records_whose_flush_failed() {
 }
 
 #[test]
-fn fetches_do_not_wait_for_verifies() {
+fn fetches_do_not_wait_for_queued_verifications() {
     let fixture = Fixture::new();
     let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
     assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));

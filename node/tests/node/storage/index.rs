@@ -4,7 +4,7 @@
 use super::{SEGMENT_BYTES, SMALL_BYTES, store_when_space_is_free};
 use crate::support::{
     Fixture, TestStore, copy_dir, create, delete, fetch, key, open, run_in_subprocess, settings,
-    start_store, store, verify, wait,
+    start_shard_write, store, verify, wait,
 };
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::time::Duration;
@@ -12,11 +12,11 @@ use tenfour_node::disk::{Disk, Faults, RealDisk};
 use tenfour_types::record::record_bytes;
 use tenfour_types::shard_service::ShardError;
 
-/// Lists the keys of all shard copies, fetching `limit` at a time.
-fn list_all_copies(disk_store: &TestStore, limit: usize) -> Vec<tenfour_node::store::ShardKey> {
+/// Lists the keys of all shard copies, fetching `page_size` at a time.
+fn list_all_copies(disk_store: &TestStore, page_size: usize) -> Vec<tenfour_node::store::ShardKey> {
     let (mut keys, mut cursor) = (Vec::new(), None);
     loop {
-        let page = disk_store.copies(cursor, limit).unwrap();
+        let page = disk_store.copies(cursor, page_size).unwrap();
         keys.extend(page.copies.iter().map(|copy| copy.key));
         match page.next {
             Some(next_cursor) => assert!(
@@ -60,7 +60,7 @@ fn index_directory_can_be_deleted_safely() {
     let disk_settings = settings(8 << 20, 8);
     let disk_store = create(open_disk(), disk_settings).unwrap();
     let result_receivers: Vec<_> = (0..3000)
-        .map(|number| start_store(&disk_store, number, SMALL_BYTES))
+        .map(|number| start_shard_write(&disk_store, number, SMALL_BYTES))
         .collect();
     assert!(
         result_receivers
@@ -106,7 +106,7 @@ fn listing_merges_new_and_checkpointed_rows_and_omits_deleted_copies() {
     let store_shards = |disk_store: &TestStore, numbers: &[u64]| {
         let result_receivers: Vec<_> = numbers
             .iter()
-            .map(|number| start_store(disk_store, *number, SMALL_BYTES))
+            .map(|number| start_shard_write(disk_store, *number, SMALL_BYTES))
             .collect();
         assert!(
             result_receivers
@@ -114,10 +114,10 @@ fn listing_merges_new_and_checkpointed_rows_and_omits_deleted_copies() {
                 .all(|receiver| wait(receiver) == Ok(()))
         );
     };
-    let mut present_shards: std::collections::BTreeSet<u64> = (0..300).step_by(3).collect();
+    let mut present_shard_numbers: std::collections::BTreeSet<u64> = (0..300).step_by(3).collect();
     store_shards(
         &disk_store,
-        &present_shards.iter().copied().collect::<Vec<_>>(),
+        &present_shard_numbers.iter().copied().collect::<Vec<_>>(),
     );
     // Reopen the store. The clean close checkpoints the existing rows, while the changes below stay
     // in memory.
@@ -126,7 +126,7 @@ fn listing_merges_new_and_checkpointed_rows_and_omits_deleted_copies() {
     let (added_shards, deleted_shards): (Vec<u64>, Vec<u64>) =
         ((1..400).step_by(7).collect(), (0..90).collect());
     store_shards(&disk_store, &added_shards);
-    present_shards.extend(&added_shards);
+    present_shard_numbers.extend(&added_shards);
     assert_eq!(
         delete(
             &disk_store,
@@ -137,8 +137,8 @@ fn listing_merges_new_and_checkpointed_rows_and_omits_deleted_copies() {
         ),
         Ok(())
     );
-    present_shards.retain(|number| *number >= 90);
-    let expected_keys: Vec<_> = present_shards
+    present_shard_numbers.retain(|number| *number >= 90);
+    let expected_keys: Vec<_> = present_shard_numbers
         .iter()
         .map(|number| key(*number, SMALL_BYTES))
         .collect();
@@ -160,7 +160,7 @@ fn listing_merges_new_and_checkpointed_rows_and_omits_deleted_copies() {
 }
 
 #[test]
-fn stale_index_does_not_corrupt_counts_of_reused_segment() {
+fn stale_index_does_not_corrupt_live_counts_of_recycled_segment() {
     let mut fixture = Fixture::new();
     let disk_settings = settings(SEGMENT_BYTES, 4);
     let disk_store = create(fixture.disk.clone(), disk_settings).unwrap();
@@ -291,7 +291,7 @@ fn descriptor_exhaustion_subprocess() {
     }
     // Write more shards than fit into the segments that are already open.
     let result_receivers: Vec<_> = (100..300)
-        .map(|number| start_store(&disk_store, number, SMALL_BYTES))
+        .map(|number| start_shard_write(&disk_store, number, SMALL_BYTES))
         .collect();
     // The last write needs a new segment, so it must still be pending. The wait also gives the
     // store time to poison the disk, which it must not do for lack of file descriptors.
@@ -355,13 +355,13 @@ fn closed_index_subprocess() {
         result.is_ok()
     };
     let stored_count = (0..1200).take_while(try_store).count() as u64;
-    let wait_for_error = |expected_error| {
+    let wait_until_absent_shard_fails_with = |expected_error| {
         while fetch(&disk_store, 9999, SMALL_BYTES) != Err(expected_error) {
             assert!(!disk_store.is_poisoned());
             std::thread::sleep(Duration::from_millis(20));
         }
     };
-    wait_for_error(ShardError::Overloaded);
+    wait_until_absent_shard_fails_with(ShardError::Overloaded);
     assert_eq!(
         fetch(&disk_store, 1, SMALL_BYTES),
         Ok(()),
@@ -369,7 +369,7 @@ fn closed_index_subprocess() {
     );
     setrlimit(Resource::Fsize, fsize_limit).unwrap();
     setrlimit(Resource::Nofile, nofile_limit).unwrap();
-    wait_for_error(ShardError::NotFound);
+    wait_until_absent_shard_fails_with(ShardError::NotFound);
     assert!((0..stored_count).all(|number| fetch(&disk_store, number, SMALL_BYTES) == Ok(())));
     println!("\npoisoned: {:?}", disk_store.poison_reason());
 }

@@ -6,7 +6,7 @@ use crate::damaged::{
     flip_bytes, flush_memtables, list_files, retry_until_rebuilt, retry_while_busy,
 };
 use crate::support::{
-    Fixture, TestStore, create, delete, fetch, key, open, settings, start_store, store, wait,
+    Fixture, TestStore, create, delete, fetch, key, open, settings, start_shard_write, store, wait,
 };
 use tenfour_node::store::DiskSettings;
 use tenfour_types::shard_service::ShardError;
@@ -25,7 +25,7 @@ fn populate_disk(fixture: &mut Fixture) -> (Vec<u64>, Vec<u64>) {
         let numbers = batch_index * 100..(batch_index + 1) * 100;
         let result_receivers: Vec<_> = numbers
             .clone()
-            .map(|number| start_store(&open_store, number, SMALL_BYTES))
+            .map(|number| start_shard_write(&open_store, number, SMALL_BYTES))
             .collect();
         assert!(
             result_receivers
@@ -167,7 +167,7 @@ fn index_damaged_at_runtime_recovers_automatically() {
 }
 
 #[test]
-fn journal_damage_affecting_only_segment_summaries_loses_no_shard() {
+fn losing_segment_summaries_in_fjall_journal_loses_no_shard() {
     let (mut fixture, disk_settings) = (Fixture::new(), settings(SEGMENT_BYTES, 8));
     let disk_store = create(fixture.disk.clone(), disk_settings).unwrap();
     (0..20).for_each(|number| assert_eq!(store(&disk_store, number, SMALL_BYTES), Ok(())));

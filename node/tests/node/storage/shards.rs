@@ -2,8 +2,8 @@
 
 use super::{SEGMENT_BYTES, SMALL_BYTES};
 use crate::support::{
-    Fixture, create, fetch, fetch_range, key, open, payload, record, settings, start_store, store,
-    verify, wait,
+    Fixture, create, fetch, fetch_range, key, open, payload, record, settings, start_shard_write,
+    store, verify, wait,
 };
 use tenfour_node::disk::RealDisk;
 use tenfour_node::store::{DiskSettings, DiskStore};
@@ -13,7 +13,7 @@ use tenfour_types::record::record_bytes;
 use tenfour_types::shard_service::ShardError;
 
 #[test]
-fn stored_shards_read_back_whole_and_in_ranges_on_every_kind_of_disk() {
+fn shards_read_back_whole_and_in_ranges_with_direct_and_buffered_io() {
     let dir = tempfile::tempdir().unwrap();
     for is_buffered in [false, true] {
         let dir = dir.path().join(format!("plain-{is_buffered}"));
@@ -61,7 +61,7 @@ fn stored_shards_read_back_whole_and_in_ranges_on_every_kind_of_disk() {
         let result_receivers: Vec<_> = shard_sizes
             .iter()
             .enumerate()
-            .map(|(number, bytes)| start_store(&disk_store, number as u64, *bytes))
+            .map(|(number, bytes)| start_shard_write(&disk_store, number as u64, *bytes))
             .collect();
         assert!(
             result_receivers
@@ -83,7 +83,7 @@ fn stored_shards_read_back_whole_and_in_ranges_on_every_kind_of_disk() {
 }
 
 #[test]
-fn unverifiable_range_is_rejected_as_malformed() {
+fn empty_unaligned_or_out_of_bounds_range_is_rejected() {
     let fixture = Fixture::new();
     let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
     assert_eq!(store(&disk_store, 1, 40_000 / 64 * 64), Ok(()));
@@ -112,13 +112,13 @@ fn unverifiable_range_is_rejected_as_malformed() {
 }
 
 #[test]
-fn duplicate_store_writes_no_second_copy() {
+fn storing_same_shard_again_writes_no_second_copy() {
     let fixture = Fixture::new();
     let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
     assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
     let result_receivers: Vec<_> = (0..10)
-        .map(|_| start_store(&disk_store, 1, SMALL_BYTES))
-        .chain((0..10).map(|_| start_store(&disk_store, 2, SMALL_BYTES)))
+        .map(|_| start_shard_write(&disk_store, 1, SMALL_BYTES))
+        .chain((0..10).map(|_| start_shard_write(&disk_store, 2, SMALL_BYTES)))
         .collect();
     assert!(
         result_receivers
@@ -161,10 +161,13 @@ fn rejected_records_return_specific_errors() {
             .map(drop)
             .map_err(|(_, error)| error)
     };
-    let full_len = 192 + SMALL_BYTES;
-    assert_eq!(verify_modified_record(&|_| {}, full_len), Ok(()));
+    let header_and_payload_bytes = 192 + SMALL_BYTES;
     assert_eq!(
-        verify_modified_record(&|_| {}, full_len - 64),
+        verify_modified_record(&|_| {}, header_and_payload_bytes),
+        Ok(())
+    );
+    assert_eq!(
+        verify_modified_record(&|_| {}, header_and_payload_bytes - 64),
         Err(ShardError::Malformed)
     );
     assert_eq!(
@@ -176,15 +179,15 @@ fn rejected_records_return_specific_errors() {
         Err(ShardError::Malformed)
     );
     assert_eq!(
-        verify_modified_record(&|bytes| bytes[70] ^= 1, full_len),
+        verify_modified_record(&|bytes| bytes[70] ^= 1, header_and_payload_bytes),
         Err(ShardError::Malformed)
     );
     assert_eq!(
-        verify_modified_record(&|bytes| bytes[130] ^= 1, full_len),
+        verify_modified_record(&|bytes| bytes[130] ^= 1, header_and_payload_bytes),
         Err(ShardError::ChecksumMismatch)
     );
     assert_eq!(
-        verify_modified_record(&|bytes| bytes[1000] ^= 1, full_len),
+        verify_modified_record(&|bytes| bytes[1000] ^= 1, header_and_payload_bytes),
         Err(ShardError::ChecksumMismatch)
     );
 }

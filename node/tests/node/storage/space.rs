@@ -2,8 +2,8 @@
 
 use super::{SEGMENT_BYTES, SMALL_BYTES, store_when_space_is_free};
 use crate::support::{
-    Fixture, TestStore, copy_dir, create, delete, fetch, key, open, settings, start_store, store,
-    verify, wait,
+    Fixture, TestStore, copy_dir, create, delete, fetch, key, open, settings, start_shard_write,
+    store, verify, wait,
 };
 use std::time::Duration;
 use tenfour_node::disk::{Disk, Faults, FaultyDisk, RealDisk};
@@ -15,7 +15,7 @@ use tenfour_types::shard_service::ShardError;
 /// Stores the shards concurrently.
 fn store_shards(disk_store: &TestStore, numbers: impl Iterator<Item = u64>, shard_bytes: usize) {
     let result_receivers: Vec<_> = numbers
-        .map(|number| start_store(disk_store, number, shard_bytes))
+        .map(|number| start_shard_write(disk_store, number, shard_bytes))
         .collect();
     assert!(
         result_receivers
@@ -75,7 +75,7 @@ fn wait_for_compaction(disk_store: &TestStore) -> u64 {
 }
 
 #[test]
-fn full_disk_rejects_stores_before_enospc_and_serves_reads() {
+fn full_disk_rejects_writes_before_enospc_and_serves_reads() {
     let fixture = Fixture::new();
     let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 3)).unwrap();
     let mut stored_count = 0;
@@ -185,7 +185,7 @@ fn new_disk_prezeroes_only_a_few_mib() {
 }
 
 #[test]
-fn disk_out_of_space_is_reported_full_and_stays_healthy() {
+fn disk_on_full_file_system_is_reported_full_and_stays_healthy() {
     let fixture = Fixture::new();
     let capacity_bytes = Some(u64::from(SEGMENT_BYTES) * 6 + 10_000);
     fixture.disk.set_faults(Faults {
@@ -257,7 +257,7 @@ fn deleted_shards_stay_deleted_and_segments_are_reused() {
 }
 
 #[test]
-fn sparse_segments_are_compacted_without_loss() {
+fn mostly_dead_segments_are_compacted_without_loss() {
     let mut fixture = Fixture::new();
     let disk_settings = settings(SEGMENT_BYTES, 16);
     let disk_store = create(fixture.disk.clone(), disk_settings).unwrap();

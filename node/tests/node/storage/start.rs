@@ -4,8 +4,8 @@
 use super::SMALL_BYTES;
 use crate::damaged::list_files;
 use crate::support::{
-    DISK_ID, Fixture, TestStore, copy_dir, create, delete, fetch, key, open, open_with_backfill,
-    settings, start_store, store, wait, write_record,
+    DISK_ID, Fixture, TestStore, copy_dir, create, delete, encode_record, fetch, key, open,
+    open_with_backfill, settings, start_shard_write, store, wait,
 };
 use fjall::{Database, KeyspaceCreateOptions, PersistMode};
 use std::fs::File;
@@ -52,7 +52,7 @@ fn open_at_level(fixture: &Fixture, feature_level: Level) -> (TestStore, u64) {
 
 fn store_shards(disk_store: &TestStore, shard_numbers: impl Iterator<Item = u64>) {
     let response_receivers: Vec<_> = shard_numbers
-        .map(|number| start_store(disk_store, number, SHARD_BYTES))
+        .map(|number| start_shard_write(disk_store, number, SHARD_BYTES))
         .collect();
     assert!(
         response_receivers
@@ -139,8 +139,9 @@ fn no_segment_generation_is_missed_at_any_crash_point() {
         drop(disk_store);
         assert!(stored_count < 40);
         for seed in [0, 5] {
-            let label =
-                format!("failure after {writes_before_failure} writes, {stored_count} shards, seed {seed}");
+            let label = format!(
+                "failure after {writes_before_failure} writes, {stored_count} shards, seed {seed}"
+            );
             let mut restarted_fixture = Fixture {
                 disk: fixture.disk.clone(),
                 ..Fixture::new()
@@ -397,7 +398,7 @@ fn damaged_checkpointed_header_is_rewritten() {
 }
 
 #[test]
-fn full_disk_is_served_without_generation_journal() {
+fn disk_too_full_for_generation_journal_is_still_served() {
     let fixture = Fixture::new();
     let disk_store = create_at_level(&fixture, OLD_RELEASE_LEVEL);
     store_shards(&disk_store, 0..20);
@@ -459,7 +460,7 @@ fn write_segment_files(dir: &Path, count: u32) {
         headers
             .chunks_mut(4096)
             .for_each(|copy| copy[..64].copy_from_slice(&header.to_bytes()));
-        write_record(record, u64::from(number), SMALL_BYTES, DISK_ID);
+        encode_record(record, u64::from(number), SMALL_BYTES, DISK_ID);
         let record_bytes = record.len() as u32;
         let stamp = Stamp {
             segment: header.generation_id,

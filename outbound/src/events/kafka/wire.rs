@@ -31,7 +31,7 @@ pub(super) struct TopicMetadata {
     /// `HOST:PORT` by broker id.
     pub(super) brokers: BTreeMap<i32, String>,
     /// The broker id of each partition's leader, or -1 if the partition has no leader.
-    pub(super) leaders: BTreeMap<i32, i32>,
+    pub(super) leaders_by_partition: BTreeMap<i32, i32>,
 }
 
 pub(super) struct ProduceResponse {
@@ -42,7 +42,12 @@ pub(super) struct ProduceResponse {
 }
 
 /// Builds a request frame by prepending the length and the request header to `body`.
-pub(super) fn frame(api_key: i16, version: i16, correlation_id: i32, body: &[u8]) -> Vec<u8> {
+pub(super) fn encode_request_frame(
+    api_key: i16,
+    version: i16,
+    correlation_id: i32,
+    body: &[u8],
+) -> Vec<u8> {
     let mut request = Vec::new();
     request.put_i16(api_key);
     request.put_i16(version);
@@ -139,7 +144,10 @@ pub(super) fn decode_metadata_response(
                     "cannot get the metadata of the Kafka topic {topic:?}: {error}"
                 ))
             })?;
-            return Ok(TopicMetadata { brokers, leaders });
+            return Ok(TopicMetadata {
+                brokers,
+                leaders_by_partition: leaders,
+            });
         }
     }
     Err(io::Error::other(format!(

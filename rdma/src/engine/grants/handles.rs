@@ -168,7 +168,7 @@ impl fmt::Debug for DeviceGrant {
 }
 
 /// Grants a range of GPU memory. `allocate_key` obtains the key from the RDMA device.
-pub(crate) fn grant_device(
+pub(crate) fn grant_gpu_memory(
     table: &Arc<GrantTable>,
     region: &DeviceRegion,
     range: &Range<usize>,
@@ -176,7 +176,7 @@ pub(crate) fn grant_device(
     ttl: Duration,
     allocate_key: impl FnOnce(u64, u32, AccessRight) -> Result<GrantKey, GrantError>,
 ) -> Result<DeviceGrant, GrantError> {
-    let (start, bytes) = check_range(range, region.bytes())?;
+    let (start, bytes) = checked_start_and_length(range, region.bytes())?;
     let address = ADDRESS_BASE + region.adopted_memory().offset() as u64 + start;
     let key = allocate_key(address, bytes, access)?;
     let insert_result = table.insert(
@@ -200,7 +200,7 @@ pub(crate) fn grant_write(
     ttl: Duration,
     allocate_key: impl FnOnce(u64, u32, AccessRight) -> Result<GrantKey, GrantError>,
 ) -> Result<Grant<Open>, WriteGrantError> {
-    let result = check_range(&range, buffer.len()).and_then(|(start, bytes)| {
+    let result = checked_start_and_length(&range, buffer.len()).and_then(|(start, bytes)| {
         let address = ADDRESS_BASE + buffer.pool_offset() as u64 + start;
         Ok((
             address,
@@ -231,7 +231,7 @@ pub(crate) fn grant_read(
     ttl: Duration,
     allocate_key: impl FnOnce(u64, u32, AccessRight) -> Result<GrantKey, GrantError>,
 ) -> Result<ReadGrant, GrantError> {
-    let (_, bytes) = check_range(&range, source.len())?;
+    let (_, bytes) = checked_start_and_length(&range, source.len())?;
     let source = source.slice(range).ok_or(GrantError::OutOfRange)?;
     let address = ADDRESS_BASE + source.pool_offset() as u64;
     let key = allocate_key(address, bytes, AccessRight::Read)?;
@@ -249,7 +249,10 @@ pub(crate) fn random_key(
     Ok(GrantKey::Random)
 }
 
-fn check_range(range: &Range<usize>, buffer_len: usize) -> Result<(u64, u32), GrantError> {
+fn checked_start_and_length(
+    range: &Range<usize>,
+    buffer_len: usize,
+) -> Result<(u64, u32), GrantError> {
     let bytes = range
         .end
         .checked_sub(range.start)

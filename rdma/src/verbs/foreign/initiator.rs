@@ -7,11 +7,11 @@
 //!
 //! Invariant: while an initiator is not leased, `post` fails and the device moves no data for it.
 
-use super::super::cm::{RETRIES, RNR_RETRIES, ack_timeout};
+use super::super::cm::{RNR_RETRIES, TRANSPORT_RETRIES, ack_timeout_exponent};
 use super::super::context::Context;
 use super::super::ffi::{CompletionQueue, ProtectionDomain};
 use super::super::queue_pair::{WorkKind, WorkRequest, enter_error_state};
-use super::super::return_code::check;
+use super::super::return_code::check_return_code;
 use super::address::Destination;
 use super::mlx5::{Mlx5, Mlx5QueuePairEx, RawQueuePair};
 use super::port::Port;
@@ -72,7 +72,7 @@ impl InitiatorQueuePair {
             .map_err(ForeignError::Device)?
             .max_qp_init_rd_atom;
         let raw = mlx5
-            .create(context, domain, completion_queue, max_requests)
+            .create_dc_initiator(context, domain, completion_queue, max_requests)
             .map_err(|error| match error.kind() {
                 // Devices and kernels without DC support return these errors.
                 io::ErrorKind::Unsupported | io::ErrorKind::InvalidInput => {
@@ -116,7 +116,7 @@ impl InitiatorQueuePair {
     fn transition_to_rts(&self, qp_state: &QueuePairState, port: &Port) -> io::Result<()> {
         let modify = |attributes: &mut ibv_qp_attr, attribute_mask: mask| {
             // SAFETY: a live queue pair and a structure of the right type.
-            check(unsafe {
+            check_return_code(unsafe {
                 ibv_modify_qp(
                     qp_state.raw.pair.as_ptr(),
                     attributes,
@@ -142,8 +142,8 @@ impl InitiatorQueuePair {
         modify(&mut attributes, attribute_mask | mask::IBV_QP_AV)
             .or_else(|_| modify(&mut attributes, attribute_mask))?;
         attributes.qp_state = state::IBV_QPS_RTS;
-        attributes.timeout = ack_timeout();
-        attributes.retry_cnt = RETRIES;
+        attributes.timeout = ack_timeout_exponent();
+        attributes.retry_cnt = TRANSPORT_RETRIES;
         attributes.rnr_retry = RNR_RETRIES;
         attributes.max_rd_atomic = self.max_outstanding_reads;
         let attribute_mask = mask::IBV_QP_STATE
@@ -161,7 +161,7 @@ impl InitiatorQueuePair {
         if qp_state.phase != Phase::InUse {
             return Err(io::ErrorKind::NotConnected.into());
         }
-        let (local, address, key, is_read) = match request.work {
+        let (local, address, key, is_read) = match request.kind {
             WorkKind::Write {
                 local,
                 address,
@@ -178,7 +178,7 @@ impl InitiatorQueuePair {
         let qp_ex = qp_state.raw.qp_ex.as_ptr();
         // SAFETY: the queue pair is live and ready to send. The pending operation owns the memory
         // until it completes or the queue pair is reset. The transfer owns the address handle.
-        check(unsafe {
+        check_return_code(unsafe {
             ibv_wr_start(qp_ex);
             (*qp_ex).wr_id = request.id;
             (*qp_ex).wr_flags = ibv_send_flags::IBV_SEND_SIGNALED.0;
@@ -229,7 +229,7 @@ impl InitiatorQueuePair {
         attributes.qp_state = state::IBV_QPS_RESET;
         let attribute_mask = mask::IBV_QP_STATE.0 as i32;
         // SAFETY: a live queue pair and a structure of the right type.
-        let result = check(unsafe {
+        let result = check_return_code(unsafe {
             ibv_modify_qp(
                 qp_state.raw.pair.as_ptr(),
                 &raw mut attributes,
@@ -251,7 +251,7 @@ impl InitiatorQueuePair {
 
 fn destroy_queue_pair(qp_state: &mut QueuePairState) -> bool {
     // SAFETY: a live queue pair; the phase ensures that it is destroyed only once.
-    let result = check(unsafe { ibv_destroy_qp(qp_state.raw.pair.as_ptr()) });
+    let result = check_return_code(unsafe { ibv_destroy_qp(qp_state.raw.pair.as_ptr()) });
     qp_state.phase = Phase::Destroyed;
     qp_state.is_leaked = result.is_err();
     result

@@ -10,7 +10,7 @@
 
 use super::super::ffi::{Access, ProtectionDomain, Region};
 use super::super::queue_pair::{LocalBuffer, WorkKind, WorkRequest};
-use super::Shared;
+use super::ForeignDomainState;
 use super::port::Gid;
 use super::queue_pair::{RECEIVES_MAX, SENDS_MAX};
 use super::transport::Transport;
@@ -43,12 +43,12 @@ pub(super) enum OperationMemory {
 }
 
 /// The channel for an operation's result. A READ returns its buffer, and a WRITE returns `()`.
-pub(super) enum Waiter {
+pub(super) enum ResultSender {
     Buffer(oneshot::Sender<Result<Buffer, OperationError>>),
     Unit(oneshot::Sender<Result<(), OperationError>>),
 }
 
-impl Waiter {
+impl ResultSender {
     fn fail(self, error: OperationError) {
         match self {
             Self::Buffer(sender) => drop(sender.send(Err(error))),
@@ -59,7 +59,7 @@ impl Waiter {
 
 struct State {
     /// Outstanding operations by work request id.
-    pending: HashMap<u64, (OperationMemory, Waiter)>,
+    pending: HashMap<u64, (OperationMemory, ResultSender)>,
     next_id: u64,
     /// Number of posted receives. This number plus the length of `received_immediates` is at most
     /// `RECEIVES_MAX`.
@@ -72,20 +72,20 @@ struct State {
 pub(super) struct Link {
     number: usize,
     state: Mutex<State>,
-    permits: Semaphore,
-    arrival_notify: Notify,
+    send_queue_permits: Semaphore,
+    immediate_notify: Notify,
     gid: Gid,
     psn: u32,
     /// Must be dropped before `domain`.
     transport: Transport,
     domain: Arc<ProtectionDomain>,
-    shared: Arc<Shared>,
+    domain_state: Arc<ForeignDomainState>,
 }
 
 impl Link {
     pub(super) fn new(
         link_number: usize,
-        shared: Arc<Shared>,
+        shared: Arc<ForeignDomainState>,
         transport: Transport,
         domain: Arc<ProtectionDomain>,
         gid: Gid,
@@ -101,18 +101,18 @@ impl Link {
         Self {
             number: link_number,
             state: Mutex::new(state),
-            permits: Semaphore::new(SENDS_MAX as usize),
-            arrival_notify: Notify::new(),
+            send_queue_permits: Semaphore::new(SENDS_MAX as usize),
+            immediate_notify: Notify::new(),
             gid,
             psn: rand::random_range(1..1 << 24),
             transport,
             domain,
-            shared,
+            domain_state: shared,
         }
     }
 
     pub(super) fn local_address(&self) -> QueuePairAddress {
-        let port = &self.shared.port;
+        let port = &self.domain_state.port;
         let (qp_number, gid, psn) = (self.transport.number(), self.gid.bytes, self.psn);
         QueuePairAddress {
             number: qp_number,
@@ -124,11 +124,11 @@ impl Link {
     }
 
     pub(super) fn pool(&self) -> &Pool {
-        &self.shared.pool
+        &self.domain_state.pool
     }
 
     pub(super) fn operation_timeout(&self) -> Duration {
-        self.shared.operation_timeout
+        self.domain_state.operation_timeout
     }
 
     pub(super) fn is_broken(&self) -> bool {
@@ -143,7 +143,7 @@ impl Link {
             }
         }
         self.transport
-            .connect(&self.shared.port, self.gid, self.psn, peer)
+            .connect(&self.domain_state.port, self.gid, self.psn, peer)
             .map_err(|error| {
                 self.fail(None, OperationError::Flushed);
                 ForeignError::Peer(error)
@@ -158,7 +158,7 @@ impl Link {
         access: Access,
     ) -> io::Result<Region> {
         let memory = self
-            .shared
+            .domain_state
             .pool
             .mapping()
             .base()
@@ -181,7 +181,7 @@ impl Link {
     pub(super) async fn post(
         self: &Arc<Self>,
         memory: OperationMemory,
-        result_sender: Waiter,
+        result_sender: ResultSender,
         bytes: usize,
         remote: RemoteAddress,
         immediate: Option<u32>,
@@ -189,16 +189,18 @@ impl Link {
         let (offset, is_valid_pool_range) = match &memory {
             OperationMemory::Buffer(buffer) => (
                 buffer.pool_offset(),
-                self.shared.pool.owns(buffer) && !buffer.is_host() && bytes <= buffer.len(),
+                self.domain_state.pool.owns(buffer) && !buffer.is_host() && bytes <= buffer.len(),
             ),
             OperationMemory::Frozen(frozen) => (
                 frozen.pool_offset(),
-                self.shared.pool.owns_frozen(frozen) && !frozen.is_host() && bytes <= frozen.len(),
+                self.domain_state.pool.owns_frozen(frozen)
+                    && !frozen.is_host()
+                    && bytes <= frozen.len(),
             ),
         };
         // The pool is registered only in the common protection domain, so a queue pair with its own
         // protection domain (`PeerAccess::WriteOnly`) cannot post operations.
-        let is_shared_domain = Arc::ptr_eq(&self.domain, &self.shared.domain);
+        let is_shared_domain = Arc::ptr_eq(&self.domain, &self.domain_state.domain);
         let length = u32::try_from(bytes)
             .ok()
             .filter(|_| is_valid_pool_range && is_shared_domain);
@@ -206,7 +208,7 @@ impl Link {
         let local = LocalBuffer {
             address: ADDRESS_BASE + offset as u64,
             bytes: length,
-            key: self.shared.region.local_key(),
+            key: self.domain_state.pool_region.local_key(),
         };
         let (address, key) = (remote.address, remote.key);
         let work_kind = match &memory {
@@ -222,7 +224,7 @@ impl Link {
                 immediate,
             },
         };
-        self.permits
+        self.send_queue_permits
             .acquire()
             .await
             .map_err(|_| OperationError::Flushed)?
@@ -231,10 +233,10 @@ impl Link {
         let request = WorkRequest {
             id,
             signalled: true,
-            work: work_kind,
+            kind: work_kind,
         };
-        if self.shared.is_software && request.bytes() > BLOCKING_POST_THRESHOLD_BYTES {
-            let is_write = matches!(request.work, WorkKind::Write { .. });
+        if self.domain_state.is_software && request.bytes() > BLOCKING_POST_THRESHOLD_BYTES {
+            let is_write = matches!(request.kind, WorkKind::Write { .. });
             let mut close_on_cancel = CloseOnCancelGuard(is_write.then_some(&**self));
             let link = self.clone();
             let post_result = tokio::task::spawn_blocking(move || link.post_now(request)).await;
@@ -247,7 +249,7 @@ impl Link {
     fn add_pending(
         &self,
         memory: OperationMemory,
-        result_sender: Waiter,
+        result_sender: ResultSender,
     ) -> Result<u64, OperationError> {
         let mut state = self.state.lock();
         if state.error.is_some() || !state.is_connected {
@@ -285,7 +287,7 @@ impl Link {
 
     pub(super) async fn next_arrival(&self) -> Result<ReceivedImmediate, OperationError> {
         loop {
-            let notified = self.arrival_notify.notified();
+            let notified = self.immediate_notify.notified();
             tokio::pin!(notified);
             notified.as_mut().enable();
             {
@@ -314,14 +316,14 @@ impl Link {
             completions
                 .iter()
                 .take(count)
-                .for_each(|completion| self.complete(completion));
+                .for_each(|completion| self.handle_completion(completion));
             if count < POLL_BATCH_SIZE {
                 return;
             }
         }
     }
 
-    fn complete(&self, completion: &ibv_wc) {
+    fn handle_completion(&self, completion: &ibv_wc) {
         let is_receive = completion.wr_id & RECEIVE_ID_FLAG != 0;
         if completion.status != status::IBV_WC_SUCCESS {
             return self.fail(
@@ -336,16 +338,16 @@ impl Link {
         let Some((memory, result_sender)) = entry else {
             return;
         };
-        self.permits.add_permits(1);
+        self.send_queue_permits.add_permits(1);
         match (memory, result_sender) {
-            (OperationMemory::Buffer(buffer), Waiter::Buffer(sender)) => {
+            (OperationMemory::Buffer(buffer), ResultSender::Buffer(sender)) => {
                 drop(sender.send(Ok(buffer)));
             }
-            (memory, Waiter::Unit(sender)) => {
+            (memory, ResultSender::Unit(sender)) => {
                 drop(memory);
                 let _ = sender.send(Ok(()));
             }
-            (OperationMemory::Frozen(_), Waiter::Buffer(_)) => {}
+            (OperationMemory::Frozen(_), ResultSender::Buffer(_)) => {}
         }
     }
 
@@ -363,7 +365,7 @@ impl Link {
                 bytes: completion.byte_len,
             });
         }
-        self.arrival_notify.notify_waiters();
+        self.immediate_notify.notify_waiters();
     }
 
     /// Closes the queue pair; idempotent. Operation `failed_id` fails with `error`, and the others
@@ -376,8 +378,8 @@ impl Link {
             state.error.get_or_insert(error);
             (std::mem::take(&mut state.pending), is_idle)
         };
-        self.permits.close();
-        self.arrival_notify.notify_waiters();
+        self.send_queue_permits.close();
+        self.immediate_notify.notify_waiters();
         let is_stopped = self.transport.stop(is_idle);
         for (id, (memory, result_sender)) in pending_operations {
             if !is_stopped {
@@ -408,7 +410,7 @@ impl Drop for CloseOnCancelGuard<'_> {
 impl Drop for Link {
     fn drop(&mut self) {
         self.fail(None, OperationError::Flushed);
-        self.shared.remove_link(self.number);
+        self.domain_state.remove_link(self.number);
     }
 }
 

@@ -151,7 +151,7 @@ impl Mlx5 {
 
     /// Creates a DC initiator in the RESET state, for up to `max_requests` outstanding READs and
     /// WRITEs.
-    pub(super) fn create(
+    pub(super) fn create_dc_initiator(
         &self,
         context: Context,
         domain: &ProtectionDomain,

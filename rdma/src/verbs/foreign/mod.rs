@@ -26,7 +26,7 @@ mod transport;
 use super::cm::device_port_for;
 use super::completion::ReadableChannel;
 use super::context::OpenDevice;
-use super::device::{SYSFS, available, numa_node};
+use super::device::{SYSFS_DEVICES_DIR, available, numa_node};
 use super::ffi::{Access, CompletionChannel, CompletionQueue, ProtectionDomain, Region};
 use crate::engine::grants::ADDRESS_BASE;
 use crate::foreign::{
@@ -38,7 +38,7 @@ use crate::{Buffer, Frozen, OpenError, OperationError};
 use address::{AddressHandle, Destination, address_attributes};
 use initiator::InitiatorQueuePair;
 use initiator_pool::{Initiator, InitiatorPool};
-use link::{Link, OperationMemory, Waiter};
+use link::{Link, OperationMemory, ResultSender};
 use parking_lot::{Mutex, RwLock};
 use port::{Gid, Port};
 use queue_pair::{ManualQueuePair, RECEIVES_MAX, SENDS_MAX};
@@ -57,15 +57,15 @@ use transport::Transport;
 
 /// An RDMA device and a memory pool, for transfers with third-party clients. Clones share both.
 #[derive(Clone)]
-pub struct ForeignDomain(Arc<Shared>);
+pub struct ForeignDomain(Arc<ForeignDomainState>);
 
 /// The state behind a `ForeignDomain`, shared with its queue pairs. Fields are in drop order: each
 /// resource is declared before the resources that it depends on.
-pub(super) struct Shared {
+pub(super) struct ForeignDomainState {
     initiators: Arc<InitiatorPool>,
     context: OpenDevice,
     port: Port,
-    region: Region,
+    pool_region: Region,
     domain: Arc<ProtectionDomain>,
     links: RwLock<HashMap<usize, Weak<Link>>>,
     next_link_number: AtomicUsize,
@@ -94,7 +94,7 @@ impl ForeignDomain {
         let memory = pool.mapping().base().as_ptr();
         // SAFETY: the field order ensures that the pool's mapping outlives the region.
         let region = unsafe {
-            Region::register_pool(
+            Region::register_with_relaxed_ordering(
                 &domain,
                 memory,
                 pool.capacity_bytes(),
@@ -103,7 +103,7 @@ impl ForeignDomain {
             )
         };
         let channel = Arc::new(CompletionChannel::create(&context).map_err(device_error)?);
-        let is_software = !Path::new(SYSFS)
+        let is_software = !Path::new(SYSFS_DEVICES_DIR)
             .join(context.name())
             .join("device")
             .exists();
@@ -113,11 +113,11 @@ impl ForeignDomain {
             is_software,
             "using RDMA device for transfers to third-party clients (cuObject, hipObject)"
         );
-        Ok(Self(Arc::new(Shared {
+        Ok(Self(Arc::new(ForeignDomainState {
             initiators: Arc::default(),
             context,
             port,
-            region: region.map_err(device_error)?,
+            pool_region: region.map_err(device_error)?,
             domain,
             links: RwLock::default(),
             next_link_number: AtomicUsize::new(1),
@@ -276,7 +276,7 @@ fn find_device(config: &ForeignConfig) -> io::Result<(OpenDevice, Port)> {
     ))
 }
 
-impl Shared {
+impl ForeignDomainState {
     /// Starts the completion task, or restarts it if its runtime has shut down.
     fn ensure_completion_task(self: &Arc<Self>) -> io::Result<()> {
         let mut task = self.completion_task.lock();
@@ -328,7 +328,7 @@ impl Shared {
     }
 }
 
-impl Drop for Shared {
+impl Drop for ForeignDomainState {
     fn drop(&mut self) {
         if let Some(task) = self.completion_task.lock().take() {
             task.abort();
@@ -336,7 +336,10 @@ impl Drop for Shared {
     }
 }
 
-async fn dispatch_completion_events(shared: Weak<Shared>, channel: AsyncFd<ReadableChannel>) {
+async fn dispatch_completion_events(
+    shared: Weak<ForeignDomainState>,
+    channel: AsyncFd<ReadableChannel>,
+) {
     loop {
         let Ok(mut ready) = channel.readable().await else {
             return;
@@ -405,7 +408,7 @@ impl ForeignPair {
         self.link()
             .post(
                 OperationMemory::Buffer(buffer),
-                Waiter::Buffer(result_tx),
+                ResultSender::Buffer(result_tx),
                 bytes,
                 remote,
                 None,
@@ -429,7 +432,7 @@ impl ForeignPair {
         self.link()
             .post(
                 OperationMemory::Frozen(source),
-                Waiter::Unit(result_tx),
+                ResultSender::Unit(result_tx),
                 bytes,
                 remote,
                 immediate,

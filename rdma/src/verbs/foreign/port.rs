@@ -7,8 +7,8 @@
 //! use on their side.
 
 use super::super::context::Context;
-use super::super::device::SYSFS;
-use super::super::return_code::check;
+use super::super::device::SYSFS_DEVICES_DIR;
+use super::super::return_code::check_return_code;
 use rdma_sys::{ibv_gid, ibv_mtu, ibv_port_attr, ibv_port_state, ibv_query_gid, ibv_query_port};
 use std::io;
 use std::mem::zeroed;
@@ -175,7 +175,7 @@ fn query_port(context: Context, port_number: u8) -> io::Result<ibv_port_attr> {
     // SAFETY: the context is open. The exported `ibv_query_port` takes the struct's legacy layout,
     // and so fills in only a prefix of `attributes`. The wrapper in `verbs.h` casts the pointer in
     // the same way.
-    check(unsafe {
+    check_return_code(unsafe {
         ibv_query_port(
             context.0.as_ptr(),
             port_number,
@@ -186,15 +186,17 @@ fn query_port(context: Context, port_number: u8) -> io::Result<ibv_port_attr> {
 }
 
 fn gid_table(context: Context, port_number: u8, entry_count: i32) -> Vec<Gid> {
-    let gid_types_dir = Path::new(SYSFS)
+    let gid_types_dir = Path::new(SYSFS_DEVICES_DIR)
         .join(context.name())
         .join(format!("ports/{port_number}/gid_attrs/types"));
     let mut gids = Vec::new();
     for index in 0..entry_count.min(GIDS_MAX) {
         let mut gid = ibv_gid { raw: [0; 16] };
         // SAFETY: an open context, and space for one GID.
-        if check(unsafe { ibv_query_gid(context.0.as_ptr(), port_number, index, &raw mut gid) })
-            .is_err()
+        if check_return_code(unsafe {
+            ibv_query_gid(context.0.as_ptr(), port_number, index, &raw mut gid)
+        })
+        .is_err()
         {
             continue;
         }

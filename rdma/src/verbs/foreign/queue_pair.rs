@@ -9,10 +9,10 @@
 //! Invariant: the queue pair is destroyed exactly once, before its completion queue and protection
 //! domain. An `RwLock` ensures that no thread is posting to it at that time.
 
-use super::super::cm::{RETRIES, RNR_RETRIES, ack_timeout};
+use super::super::cm::{RNR_RETRIES, TRANSPORT_RETRIES, ack_timeout_exponent};
 use super::super::ffi::{CompletionQueue, ProtectionDomain};
 use super::super::queue_pair::{WorkRequest, enter_error_state, post};
-use super::super::return_code::check;
+use super::super::return_code::check_return_code;
 use super::port::{Gid, Port};
 use crate::foreign::{PeerAccess, QueuePairAddress};
 use parking_lot::RwLock;
@@ -34,15 +34,15 @@ pub(super) const RECEIVES_MAX: u32 = 4;
 const RNR_TIMER: u8 = 12;
 const HOP_LIMIT: u8 = 64;
 
-struct Handle(NonNull<ibv_qp>);
+struct QueuePairPointer(NonNull<ibv_qp>);
 
 // SAFETY: libibverbs is thread-safe.
-unsafe impl Send for Handle {}
+unsafe impl Send for QueuePairPointer {}
 // SAFETY: as above.
-unsafe impl Sync for Handle {}
+unsafe impl Sync for QueuePairPointer {}
 
 pub(super) struct ManualQueuePair {
-    handle: RwLock<Option<Handle>>,
+    handle: RwLock<Option<QueuePairPointer>>,
     /// Set if the device failed to destroy the queue pair. Accessed under the write lock.
     is_leaked: AtomicBool,
     number: u32,
@@ -71,7 +71,7 @@ impl ManualQueuePair {
         // SAFETY: a live queue pair, whose number never changes.
         let qp_number = unsafe { (*qp.as_ptr()).qp_num };
         let queue_pair = Self {
-            handle: RwLock::new(Some(Handle(qp))),
+            handle: RwLock::new(Some(QueuePairPointer(qp))),
             is_leaked: AtomicBool::new(false),
             number: qp_number,
         };
@@ -139,8 +139,8 @@ impl ManualQueuePair {
         let mut attributes = unsafe { zeroed::<ibv_qp_attr>() };
         attributes.qp_state = state::IBV_QPS_RTS;
         attributes.sq_psn = initial_psn;
-        attributes.timeout = ack_timeout();
-        attributes.retry_cnt = RETRIES;
+        attributes.timeout = ack_timeout_exponent();
+        attributes.retry_cnt = TRANSPORT_RETRIES;
         attributes.rnr_retry = RNR_RETRIES;
         attributes.max_rd_atomic = 1;
         let attribute_mask = mask::IBV_QP_STATE
@@ -156,7 +156,9 @@ impl ManualQueuePair {
         let handle = self.handle.read();
         let handle = handle.as_ref().ok_or(io::ErrorKind::NotConnected)?;
         // SAFETY: a live queue pair and a structure of the right type.
-        check(unsafe { ibv_modify_qp(handle.0.as_ptr(), attributes, attribute_mask.0 as i32) })
+        check_return_code(unsafe {
+            ibv_modify_qp(handle.0.as_ptr(), attributes, attribute_mask.0 as i32)
+        })
     }
 
     /// Posts one work request. The caller must keep the request's memory alive until the request
@@ -182,7 +184,9 @@ impl ManualQueuePair {
         };
         let mut bad_request = null_mut();
         // SAFETY: a live queue pair and a well-formed request.
-        check(unsafe { ibv_post_recv(handle.0.as_ptr(), &raw mut request, &raw mut bad_request) })
+        check_return_code(unsafe {
+            ibv_post_recv(handle.0.as_ptr(), &raw mut request, &raw mut bad_request)
+        })
     }
 
     /// Destroys the queue pair; idempotent. Returns true if the device is guaranteed to transfer no
@@ -200,7 +204,7 @@ impl ManualQueuePair {
             return !self.is_leaked.load(Ordering::Relaxed);
         };
         // SAFETY: a live queue pair, destroyed only here.
-        let result = check(unsafe { ibv_destroy_qp(handle.0.as_ptr()) });
+        let result = check_return_code(unsafe { ibv_destroy_qp(handle.0.as_ptr()) });
         self.is_leaked.store(result.is_err(), Ordering::Relaxed);
         result
             .inspect_err(|error| tracing::error!(%error, "failed to destroy the RDMA queue pair of a client connection"))

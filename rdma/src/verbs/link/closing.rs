@@ -9,7 +9,7 @@ use crate::engine::guard::{Permission, RevocationCallback};
 use crate::memory::AdoptedMemory;
 use crate::verbs::binding::WindowBinding;
 use crate::verbs::ffi::Region;
-use crate::verbs::host::HostRegistration;
+use crate::verbs::host::AdoptedMemoryRegistration;
 use crate::{ConnectionError, OperationError};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -30,8 +30,8 @@ pub(super) struct WindowGrant {
     pub(super) region: Option<Region>,
     /// For memory outside the pool: the registration that the window is bound to. The registration
     /// is dropped after the window and before the memory.
-    pub(super) host_registration: Option<Arc<HostRegistration>>,
-    pub(super) caller_memory: Option<Arc<AdoptedMemory>>,
+    pub(super) host_registration: Option<Arc<AdoptedMemoryRegistration>>,
+    pub(super) adopted_memory: Option<Arc<AdoptedMemory>>,
 }
 
 /// A window whose key is being invalidated, with its revocation callback. Dropping it deallocates
@@ -91,9 +91,12 @@ impl Permission for WindowGrant {
         // time, so busy-wait for it only if there are none. Otherwise the task that polls
         // completions finishes the revocation.
         if link.post_invalidation(closing_window).is_none()
-            && link.state.lock().posted_data_count == 0
+            && link.state.lock().posted_data_request_count == 0
         {
-            link.spin_until(|| is_revoked.load(Ordering::Acquire), link.spin_time());
+            link.spin_until(
+                || is_revoked.load(Ordering::Acquire),
+                link.window_spin_timeout(),
+            );
         }
     }
 }
@@ -105,14 +108,14 @@ impl Drop for WindowGrant {
         };
         if let Some(link) = self.link.upgrade()
             && !binding.is_completed()
-            && !link.cancel_binding(&binding)
+            && !link.cancel_window_bind(&binding)
         {
             link.spin_until(|| binding.is_completed(), BIND_TIMEOUT.scaled());
             if !binding.is_completed() {
                 // Move the queue pair to the error state. The device then flushes the binding
                 // instead of executing it, so the window can be freed.
                 link.fail(ConnectionError::PeerGone, OperationError::RetryExceeded);
-                link.queue_pair.fail();
+                link.device_qp.fail();
                 link.spin_until(|| binding.is_completed(), BIND_TIMEOUT.scaled());
             }
             if !binding.is_completed() {
@@ -122,7 +125,7 @@ impl Drop for WindowGrant {
                     binding,
                     self.region.take(),
                     self.host_registration.take(),
-                    self.caller_memory.take(),
+                    self.adopted_memory.take(),
                 ));
                 return;
             }

@@ -25,10 +25,11 @@ use std::io;
 pub(in crate::verbs) const DATA_RECEIVES: u32 = 64;
 /// Credits are returned to the peer once this many receives have been consumed.
 ///
-/// Two kinds of message need no credit: credit returns (up to `DATA_RECEIVES / CREDIT_BATCH` at a
+/// Two kinds of message need no credit: credit returns (up to `DATA_RECEIVES / CREDIT_RETURN_THRESHOLD` at a
 /// time) and the final `Bye`. More than `DATA_RECEIVES` receives are therefore posted.
-const CREDIT_BATCH: u32 = 16;
-const _: () = assert!(DATA_RECEIVES / CREDIT_BATCH + 1 < RECEIVE_SLOTS as u32 - DATA_RECEIVES);
+const CREDIT_RETURN_THRESHOLD: u32 = 16;
+const _: () =
+    assert!(DATA_RECEIVES / CREDIT_RETURN_THRESHOLD + 1 < RECEIVE_SLOTS as u32 - DATA_RECEIVES);
 
 enum ParsedReceive {
     /// A message fragment other than the last.
@@ -63,7 +64,7 @@ impl VerbsLink {
             bytes: SLOT_BYTES as u32,
             key: self.message_slots.local_key(),
         };
-        self.queue_pair.post_receive(request_id, local_buffer)?;
+        self.device_qp.post_receive(request_id, local_buffer)?;
         state.posted_receive_count += 1;
         Ok(())
     }
@@ -129,7 +130,7 @@ impl VerbsLink {
         // SAFETY: the receive has completed, and is reposted only after this function returns.
         let bytes = unsafe {
             self.message_slots
-                .received(slot, completion.byte_len as usize)
+                .received_data(slot, completion.byte_len as usize)
         };
         let (header, payload) = Header::decode(bytes)?;
         let credits = u32::from(header.credits);
@@ -164,7 +165,7 @@ impl VerbsLink {
     /// Returns credits to the peer once there are enough to justify a SEND, provided that the
     /// receive queue has space.
     pub(super) fn return_credits(&self) {
-        if self.state.lock().owed_credits < CREDIT_BATCH {
+        if self.state.lock().owed_credits < CREDIT_RETURN_THRESHOLD {
             return;
         }
         if self.pair.receive_queue.has_space() {
@@ -179,7 +180,7 @@ impl VerbsLink {
     /// happens while the receive queue is full.
     pub(super) fn owes_credits(&self) -> bool {
         let state = self.state.lock();
-        state.owed_credits >= CREDIT_BATCH && !state.is_credit_return_queued
+        state.owed_credits >= CREDIT_RETURN_THRESHOLD && !state.is_credit_return_queued
     }
 
     fn on_peer_bye(&self, bye: Bye) {

@@ -65,7 +65,7 @@ impl VerbsLink {
 
     /// Wakes the connection's task if a new grant expires before the task's next wakeup, so that
     /// the task revokes the grant on time.
-    pub(crate) fn schedule_expiry(&self, expires_in: Duration) {
+    pub(crate) fn schedule_grant_expiry(&self, expires_in: Duration) {
         let expires_before_wakeup = Instant::now()
             .checked_add(expires_in)
             .is_some_and(|expiry| expiry < *self.next_wakeup.lock());
@@ -81,7 +81,7 @@ impl VerbsLink {
         if self.pair.error().is_some() {
             return;
         }
-        if self.queue_pair.is_in_error() {
+        if self.device_qp.is_in_error() {
             self.fail(
                 ConnectionError::Rejected(OperationError::RemoteAccess),
                 OperationError::Flushed,
@@ -93,7 +93,7 @@ impl VerbsLink {
 
     /// Returns the time at which the oldest queued operation's wait for a flow-control credit times
     /// out, or `None` if it is not waiting for one.
-    fn credit_deadline(&self) -> Option<Instant> {
+    fn credit_wait_deadline(&self) -> Option<Instant> {
         let tunables = &self.pair.tunables;
         let timeout = tunables.receiver_not_ready_timer * (tunables.receiver_not_ready_retries + 1);
         self.state
@@ -106,7 +106,7 @@ impl VerbsLink {
     /// still outstanding on the device, restarts the timer instead.
     fn check_credit_timeout(&self) {
         if self
-            .credit_deadline()
+            .credit_wait_deadline()
             .is_none_or(|deadline| Instant::now() < deadline)
         {
             return;
@@ -123,12 +123,12 @@ impl VerbsLink {
 
     /// Releases all device resources.
     fn destroy(&self) {
-        self.queue_pair.fail();
+        self.device_qp.fail();
         self.pair.grants.revoke_all_on_device();
-        let unclosed_windows = self.state.lock().take_unclosed_windows();
+        let unclosed_windows = self.state.lock().take_windows_to_deallocate();
         drop(unclosed_windows);
-        self.queue_pair.destroy();
-        self.device.links.remove(self.number);
+        self.device_qp.destroy();
+        self.device.completion_handlers.remove(self.number);
         // The queue pair is destroyed, so even work requests that were not flushed can no longer
         // execute.
         let (failed_operations, posted_requests) = {
@@ -158,14 +158,14 @@ async fn run_connection_task(link: Arc<VerbsLink>) {
             next_probe_at = Instant::now() + probe_interval;
         }
         // Publish a provisional wakeup time before scanning the grants. If a grant is created
-        // during the scan and expires before that time, `schedule_expiry` wakes this task again.
+        // during the scan and expires before that time, `schedule_grant_expiry` wakes this task again.
         *link.next_wakeup.lock() = next_probe_at;
         let next_grant_expiry = link.pair.grants.revoke_expired_on_device();
         link.check_credit_timeout();
         if link.owes_credits() && link.pair.receive_queue.has_space() {
             link.queue_credit_return();
         }
-        let wakeup_at = [next_grant_expiry, link.credit_deadline()]
+        let wakeup_at = [next_grant_expiry, link.credit_wait_deadline()]
             .into_iter()
             .flatten()
             .fold(next_probe_at, Instant::min);
@@ -201,7 +201,7 @@ async fn tear_down(link: &Arc<VerbsLink>) {
     )
     .await;
     link.cm.disconnect();
-    link.queue_pair.fail();
+    link.device_qp.fail();
     if timeout(
         DRAIN_TIMEOUT.scaled(),
         poll_until(link, || link.state.lock().is_drained()),

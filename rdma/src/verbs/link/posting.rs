@@ -12,7 +12,8 @@ use super::state::{
 use super::{RECEIVE_FLAG, VerbsLink};
 use crate::verbs::message::{HEADER_BYTES, Header, Kind};
 use crate::verbs::queue_pair::{
-    CONTROL_REQUESTS_MAX, DATA_REQUESTS_MAX, INLINE_BYTES, LocalBuffer, WorkKind, WorkRequest,
+    CONTROL_REQUESTS_MAX, DATA_REQUESTS_MAX, INLINE_SEND_BYTES_MAX, LocalBuffer, WorkKind,
+    WorkRequest,
 };
 use crate::{ConnectionError, OperationError};
 use std::time::Instant;
@@ -64,7 +65,7 @@ impl VerbsLink {
     }
 
     fn post_chain(&self, chain: &[WorkRequest]) {
-        let Err(posted_count) = self.queue_pair.post(chain) else {
+        let Err(posted_count) = self.device_qp.post(chain) else {
             return;
         };
         {
@@ -74,7 +75,7 @@ impl VerbsLink {
             for _ in posted_count..chain.len() {
                 if let Some(posted_request) = state.posted_requests.pop_back() {
                     // The request was not executed. If it was a window invalidation, `retire` keeps
-                    // the window in `unclosed_windows`, and teardown deallocates it.
+                    // the window in `windows_to_deallocate`, and teardown deallocates it.
                     drop(state.retire(posted_request, false));
                 }
             }
@@ -87,7 +88,7 @@ impl VerbsLink {
     fn build_chain(&self, state: &mut State, chain: &mut Vec<WorkRequest>) {
         while chain.len() < CHAIN_LENGTH_MAX
             && state.phase != Phase::Closed
-            && state.posted_requests.len() - state.posted_data_count < CONTROL_REQUESTS_MAX
+            && state.posted_requests.len() - state.posted_data_request_count < CONTROL_REQUESTS_MAX
             && let Some(control_request) = state.control_queue.pop_front()
         {
             let (kind, work_kind) = match control_request {
@@ -148,9 +149,9 @@ impl VerbsLink {
                 ),
             };
             let posted_request = PostedRequest {
-                last_completed_sequence: 0,
-                sequence: 0,
-                slot: None,
+                completes_through_sequence: 0,
+                operation_sequence: 0,
+                send_slot: None,
                 signalled: true,
                 kind,
             };
@@ -162,17 +163,17 @@ impl VerbsLink {
         while chain.len() < CHAIN_LENGTH_MAX
             && state.control_queue.is_empty()
             && state.phase == Phase::Open
-            && state.posted_data_count < DATA_REQUESTS_MAX
-            && let Some(queued_request) = state.outbox.pop_front()
+            && state.posted_data_request_count < DATA_REQUESTS_MAX
+            && let Some(queued_request) = state.data_queue.pop_front()
         {
-            if let Err(queued_request) = self.push_data_request(state, chain, queued_request) {
-                state.outbox.push_front(queued_request);
+            if let Err(queued_request) = self.try_push_data_request(state, chain, queued_request) {
+                state.data_queue.push_front(queued_request);
                 return;
             }
         }
     }
 
-    fn push_data_request(
+    fn try_push_data_request(
         &self,
         state: &mut State,
         chain: &mut Vec<WorkRequest>,
@@ -213,7 +214,7 @@ impl VerbsLink {
                 },
             ),
             DataRequest::Fragment { bytes, is_last } => {
-                let is_inline = HEADER_BYTES + bytes.len() <= INLINE_BYTES;
+                let is_inline = HEADER_BYTES + bytes.len() <= INLINE_SEND_BYTES_MAX;
                 let slot = if is_inline {
                     None
                 } else {
@@ -243,9 +244,9 @@ impl VerbsLink {
         };
         let last_completed_sequence = if is_last { sequence } else { sequence - 1 };
         let posted_request = PostedRequest {
-            last_completed_sequence,
-            sequence,
-            slot,
+            completes_through_sequence: last_completed_sequence,
+            operation_sequence: sequence,
+            send_slot: slot,
             signalled: queued_request.signalled,
             kind: PostedKind::Data,
         };
@@ -260,15 +261,17 @@ impl VerbsLink {
         posted_request: PostedRequest,
         work_kind: WorkKind,
     ) {
-        let request_number = state.oldest_posted_number + state.posted_requests.len() as u64;
-        state.posted_data_count += usize::from(matches!(posted_request.kind, PostedKind::Data));
+        let request_number =
+            state.oldest_posted_request_number + state.posted_requests.len() as u64;
+        state.posted_data_request_count +=
+            usize::from(matches!(posted_request.kind, PostedKind::Data));
         let signalled = posted_request.signalled;
         state.posted_requests.push_back(posted_request);
         let id = u64::from(self.number) << 32 | u64::from(request_number as u32 & !RECEIVE_FLAG);
         chain.push(WorkRequest {
             id,
             signalled,
-            work: work_kind,
+            kind: work_kind,
         });
     }
 
@@ -294,7 +297,7 @@ impl VerbsLink {
 }
 
 fn prepare_inline_send(header: Header, payload: &[u8]) -> WorkKind {
-    let mut bytes = [0; INLINE_BYTES];
+    let mut bytes = [0; INLINE_SEND_BYTES_MAX];
     let length = HEADER_BYTES + payload.len();
     bytes[..HEADER_BYTES].copy_from_slice(&header.encode());
     if let Some(payload_buffer) = bytes.get_mut(HEADER_BYTES..length) {

@@ -1,6 +1,6 @@
 //! The state of a connection, under one lock: queued and posted work requests, credits and phase.
 //!
-//! Invariant: `posted_requests` is in posting order, and `oldest_posted_number` is the request
+//! Invariant: `posted_requests` is in posting order, and `oldest_posted_request_number` is the request
 //! number of its first entry.
 
 use super::closing::ClosingWindow;
@@ -26,12 +26,12 @@ pub(super) enum Phase {
 
 pub(super) struct State {
     pub(super) phase: Phase,
-    pub(super) outbox: VecDeque<QueuedRequest>,
+    pub(super) data_queue: VecDeque<QueuedRequest>,
     pub(super) control_queue: VecDeque<ControlRequest>,
     pub(super) posted_requests: VecDeque<PostedRequest>,
     /// The request number of the first entry of `posted_requests`.
-    pub(super) oldest_posted_number: u64,
-    pub(super) posted_data_count: usize,
+    pub(super) oldest_posted_request_number: u64,
+    pub(super) posted_data_request_count: usize,
     /// Whether a thread is posting. That thread also posts any requests queued meanwhile.
     pub(super) is_posting: bool,
     pub(super) free_send_slots: Vec<usize>,
@@ -52,7 +52,7 @@ pub(super) struct State {
     pub(super) failed_operations: Vec<Operation>,
     /// Windows that the device did not invalidate before the connection ended. Teardown deallocates
     /// them instead.
-    pub(super) unclosed_windows: Vec<ClosingWindow>,
+    pub(super) windows_to_deallocate: Vec<ClosingWindow>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -98,9 +98,9 @@ pub(super) enum ControlRequest {
 /// A work request that is outstanding on the device.
 pub(super) struct PostedRequest {
     /// When this request completes, all operations up to this sequence number are complete.
-    pub(super) last_completed_sequence: u64,
-    pub(super) sequence: u64,
-    pub(super) slot: Option<usize>,
+    pub(super) completes_through_sequence: u64,
+    pub(super) operation_sequence: u64,
+    pub(super) send_slot: Option<usize>,
     /// Whether the device reports this request's completion. That completion implies that all
     /// earlier requests have completed too.
     pub(super) signalled: bool,
@@ -120,11 +120,11 @@ impl State {
     pub(super) fn new(credits: u32) -> Self {
         Self {
             phase: Phase::Open,
-            outbox: VecDeque::new(),
+            data_queue: VecDeque::new(),
             control_queue: VecDeque::new(),
             posted_requests: VecDeque::new(),
-            oldest_posted_number: 0,
-            posted_data_count: 0,
+            oldest_posted_request_number: 0,
+            posted_data_request_count: 0,
             is_posting: false,
             free_send_slots: (RECEIVE_SLOTS..RECEIVE_SLOTS + SEND_SLOTS).collect(),
             credits,
@@ -135,7 +135,7 @@ impl State {
             partial_message: Vec::new(),
             bye_state: ByeState::None,
             failed_operations: Vec::new(),
-            unclosed_windows: Vec::new(),
+            windows_to_deallocate: Vec::new(),
         }
     }
 
@@ -167,12 +167,12 @@ impl State {
         posted_request: PostedRequest,
         was_executed: bool,
     ) -> Option<ClosingWindow> {
-        self.free_send_slots.extend(posted_request.slot);
+        self.free_send_slots.extend(posted_request.send_slot);
         match posted_request.kind {
-            PostedKind::Data => self.posted_data_count -= 1,
+            PostedKind::Data => self.posted_data_request_count -= 1,
             PostedKind::Bind(binding) => binding.mark_completed(),
             PostedKind::Unbind(window) if was_executed => return Some(window),
-            PostedKind::Unbind(window) => self.unclosed_windows.push(window),
+            PostedKind::Unbind(window) => self.windows_to_deallocate.push(window),
             PostedKind::ReturnCredits | PostedKind::Probe => {}
             PostedKind::Bye => self.bye_state = ByeState::Sent,
         }
@@ -181,7 +181,7 @@ impl State {
 
     /// Takes all windows that still wait for an invalidation, which the device will never execute
     /// now that the connection has ended.
-    pub(super) fn take_unclosed_windows(&mut self) -> Vec<ClosingWindow> {
+    pub(super) fn take_windows_to_deallocate(&mut self) -> Vec<ClosingWindow> {
         let queued_windows = std::mem::take(&mut self.control_queue)
             .into_iter()
             .filter_map(|request| match request {
@@ -196,7 +196,7 @@ impl State {
                     None
                 }
             });
-        std::mem::take(&mut self.unclosed_windows)
+        std::mem::take(&mut self.windows_to_deallocate)
             .into_iter()
             .chain(queued_windows)
             .collect()

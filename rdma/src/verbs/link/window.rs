@@ -36,9 +36,9 @@ use std::time::{Duration, Instant};
 
 /// How long to busy-wait for a window's bind or invalidation to complete. An idle device needs less
 /// time than this.
-const SPIN_TIME: Duration = Duration::from_micros(50);
-/// `SPIN_TIME` for software devices, where a kernel thread does the work.
-const SPIN_TIME_SOFTWARE: Duration = Duration::from_millis(5);
+const WINDOW_SPIN_TIMEOUT: Duration = Duration::from_micros(50);
+/// `WINDOW_SPIN_TIMEOUT` for software devices, where a kernel thread does the work.
+const WINDOW_SPIN_TIMEOUT_SOFTWARE: Duration = Duration::from_millis(5);
 /// Maximum window size. mlx5 rejects a bind of a larger range, and that would fail the whole
 /// connection.
 const WINDOW_BYTES_MAX: u32 = 1 << 31;
@@ -64,7 +64,7 @@ impl VerbsLink {
     }
 
     /// Grants the peer read or write access to exactly this range. The range lies in the pool, or
-    /// in `caller_memory` if that is given.
+    /// in `adopted_memory` if that is given.
     pub(crate) fn open_window(
         &self,
         address: u64,
@@ -102,14 +102,14 @@ impl VerbsLink {
             binding: None,
             region: None,
             host_registration: None,
-            caller_memory,
+            adopted_memory: caller_memory,
         };
         let is_writable = grant
-            .caller_memory
+            .adopted_memory
             .as_ref()
             .is_none_or(|memory| memory.is_writable());
         let is_dma_buf = grant
-            .caller_memory
+            .adopted_memory
             .as_ref()
             .is_some_and(|memory| memory.dma_buf().is_some());
         // Windows cannot be bound to a DMA-BUF, because the kernel rejects the window-binding
@@ -120,10 +120,10 @@ impl VerbsLink {
         } else {
             device.grant_method
         };
-        match (method, &grant.caller_memory) {
+        match (method, &grant.adopted_memory) {
             (GrantMethod::Window, None) => {}
             (GrantMethod::Window, Some(memory)) => {
-                grant.host_registration = Some(device.get_or_register_host_memory(memory)?);
+                grant.host_registration = Some(device.get_or_register_adopted_memory(memory)?);
             }
             (GrantMethod::WindowOnRegion, _) => {
                 let access = if is_writable {
@@ -154,8 +154,8 @@ impl VerbsLink {
         let binding = WindowBinding::new(free_window, backing_region, (address, bytes), right);
         let key = u64::from(binding.key);
         grant.binding = Some(binding.clone());
-        self.post_binding(binding.clone());
-        self.spin_until(|| binding.is_completed(), self.spin_time());
+        self.post_window_bind(binding.clone());
+        self.spin_until(|| binding.is_completed(), self.window_spin_timeout());
         Ok(GrantKey::Device(key, Box::new(grant)))
     }
 
@@ -169,13 +169,13 @@ impl VerbsLink {
         access: Access,
     ) -> io::Result<Region> {
         let device = &self.device;
-        let (base, base_offset) = match &grant.caller_memory {
+        let (base, base_offset) = match &grant.adopted_memory {
             None => (device.pool.mapping().base(), 0),
             Some(memory) => (memory.start(), memory.offset()),
         };
         let offset = (address - ADDRESS_BASE) as usize - base_offset;
         if let Some(dma_buf) = grant
-            .caller_memory
+            .adopted_memory
             .as_ref()
             .and_then(|memory| memory.dma_buf())
         {
@@ -195,11 +195,11 @@ impl VerbsLink {
         unsafe { Region::register(&device.domain, range_start, bytes as usize, address, access) }
     }
 
-    pub(super) fn spin_time(&self) -> Duration {
+    pub(super) fn window_spin_timeout(&self) -> Duration {
         if self.device.is_software {
-            SPIN_TIME_SOFTWARE
+            WINDOW_SPIN_TIMEOUT_SOFTWARE
         } else {
-            SPIN_TIME
+            WINDOW_SPIN_TIMEOUT
         }
     }
 

@@ -90,10 +90,10 @@ pub(crate) fn record_ciphers(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::document::{assert_documented, vector};
+    use crate::document::{assert_documented, documented_vector_hex};
 
     fn documented_bytes(name: &str) -> [u8; 32] {
-        let digits = vector(name);
+        let digits = documented_vector_hex(name);
         std::array::from_fn(|i| u8::from_str_radix(&digits[2 * i..2 * i + 2], 16).unwrap())
     }
 

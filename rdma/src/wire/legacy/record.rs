@@ -79,8 +79,8 @@ impl Sealer {
             (plaintext_len as u32).to_le_bytes(),
             self.0.next_key_and_nonce(),
         );
-        let (header_slot, plaintext) = out[start..].split_at_mut(HEADER_BYTES);
-        header_slot.copy_from_slice(&header);
+        let (header_bytes, plaintext) = out[start..].split_at_mut(HEADER_BYTES);
+        header_bytes.copy_from_slice(&header);
         let tag = key
             .seal_in_place_separate_tag(nonce, Aad::from(header), plaintext)
             .expect("a record is within AES-GCM's length limit");
@@ -118,7 +118,7 @@ impl Opener {
         &mut self,
         mut receive: impl FnMut(&mut [u8]) -> io::Result<usize>,
     ) -> io::Result<&[u8]> {
-        while self.plaintext_range.is_empty() && !self.open_next_record()? {
+        while self.plaintext_range.is_empty() && !self.decrypt_next_record()? {
             self.buffer.copy_within(self.ciphertext_range.clone(), 0);
             self.ciphertext_range = 0..self.ciphertext_range.len();
             match receive(&mut self.buffer[self.ciphertext_range.end..])? {
@@ -137,7 +137,7 @@ impl Opener {
     }
 
     /// Decrypts the next record. Returns false if it has not been fully received.
-    fn open_next_record(&mut self) -> io::Result<bool> {
+    fn decrypt_next_record(&mut self) -> io::Result<bool> {
         let ciphertext = &mut self.buffer[self.ciphertext_range.clone()];
         let Some((header, rest)) = ciphertext.split_first_chunk_mut::<HEADER_BYTES>() else {
             return Ok(false);

@@ -4,7 +4,7 @@
 //! are three different hashes of that secret, so knowing one of them reveals neither the secret nor
 //! the other two.
 
-use super::fetch::{self, FormPost, Resource};
+use super::fetch::{self, FormPost, ProviderResource};
 use super::jwt::UnverifiedToken;
 use super::{Issuer, ProviderError, fetch_discovery_document};
 use aws_lc_rs::digest::{SHA256, digest};
@@ -105,10 +105,10 @@ impl SignInAttempt {
 
     /// Whether the `state` parameter of the provider's callback belongs to this attempt.
     pub fn matches_state(&self, state: &str) -> bool {
-        state == self.derive_value("state")
+        state == self.hash_secret_for("state")
     }
 
-    fn derive_value(&self, purpose: &str) -> String {
+    fn hash_secret_for(&self, purpose: &str) -> String {
         URL_SAFE_NO_PAD.encode(digest(&SHA256, format!("{purpose} {}", self.0).as_bytes()))
     }
 }
@@ -128,15 +128,17 @@ impl OAuthClient {
         let endpoint = endpoint.ok_or_else(|| {
             SignInError::rejected("the provider's discovery document has no authorization endpoint")
         })?;
-        let challenge =
-            URL_SAFE_NO_PAD.encode(digest(&SHA256, attempt.derive_value("verifier").as_bytes()));
+        let challenge = URL_SAFE_NO_PAD.encode(digest(
+            &SHA256,
+            attempt.hash_secret_for("verifier").as_bytes(),
+        ));
         let query = encode_form(&[
             ("response_type", "code"),
             ("scope", "openid profile email"),
             ("client_id", self.id.as_str()),
             ("redirect_uri", redirect_uri),
-            ("state", attempt.derive_value("state").as_str()),
-            ("nonce", attempt.derive_value("nonce").as_str()),
+            ("state", attempt.hash_secret_for("state").as_str()),
+            ("nonce", attempt.hash_secret_for("nonce").as_str()),
             ("code_challenge", challenge.as_str()),
             ("code_challenge_method", "S256"),
         ]);
@@ -162,7 +164,7 @@ impl OAuthClient {
         let endpoint = discovery_document.token_endpoint.ok_or_else(|| {
             SignInError::rejected("the provider's discovery document has no token endpoint")
         })?;
-        let verifier = attempt.derive_value("verifier");
+        let verifier = attempt.hash_secret_for("verifier");
         let mut fields = vec![
             ("grant_type", "authorization_code"),
             ("code", code),
@@ -199,7 +201,7 @@ impl OAuthClient {
             form: encode_form(&fields),
             authorization,
         };
-        let response = fetch::request(&endpoint, issuer, Resource::Form(&form_post))
+        let response = fetch::request(&endpoint, issuer, ProviderResource::Form(&form_post))
             .await
             .map_err(ProviderError::from)?;
         let response: TokenResponse = serde_json::from_slice(&response).map_err(|_| {
@@ -212,7 +214,7 @@ impl OAuthClient {
         // credentials.
         let token = UnverifiedToken::parse(&response.id_token)
             .ok_or_else(|| SignInError::rejected("the provider's ID token cannot be parsed"))?;
-        if token.claim("nonce") != Some(attempt.derive_value("nonce").as_str()) {
+        if token.claim("nonce") != Some(attempt.hash_secret_for("nonce").as_str()) {
             return Err(SignInError::rejected(
                 "the provider's ID token belongs to a different sign-in attempt",
             ));
@@ -240,21 +242,24 @@ mod tests {
         let attempt = SignInAttempt::new();
         let restored_attempt = SignInAttempt::from_secret(attempt.secret()).unwrap();
         assert_eq!(
-            attempt.derive_value("state"),
-            restored_attempt.derive_value("state")
+            attempt.hash_secret_for("state"),
+            restored_attempt.hash_secret_for("state")
         );
-        assert_ne!(attempt.derive_value("state"), attempt.derive_value("nonce"));
         assert_ne!(
-            attempt.derive_value("state"),
-            SignInAttempt::new().derive_value("state")
+            attempt.hash_secret_for("state"),
+            attempt.hash_secret_for("nonce")
+        );
+        assert_ne!(
+            attempt.hash_secret_for("state"),
+            SignInAttempt::new().hash_secret_for("state")
         );
         assert_eq!(
-            attempt.derive_value("verifier").len(),
+            attempt.hash_secret_for("verifier").len(),
             43,
             "the verifier must have the minimum length that RFC 7636 requires"
         );
         assert!(
-            restored_attempt.matches_state(&attempt.derive_value("state"))
+            restored_attempt.matches_state(&attempt.hash_secret_for("state"))
                 && !restored_attempt.matches_state("")
         );
         assert!(

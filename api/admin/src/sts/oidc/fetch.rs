@@ -20,7 +20,9 @@ use std::fmt::Display;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
-use tenfour_outbound::http_client::{HttpClient, RequestError, host, is_local, is_proxied, port};
+use tenfour_outbound::http_client::{
+    HttpClient, RequestError, host, is_host_relative, is_proxied, port,
+};
 use tenfour_types::Scaled as _;
 use thiserror::Error;
 use tokio::net::lookup_host;
@@ -67,11 +69,11 @@ pub struct FormPost {
 
 /// The resource requested from a provider.
 #[derive(Clone, Copy)]
-pub enum Resource<'a> {
+pub enum ProviderResource<'a> {
     /// The discovery document.
     Discovery,
     /// The signing keys.
-    Keys,
+    SigningKeys,
     /// Posts this form, for example to the token endpoint, and fetches the response.
     Form(&'a FormPost),
 }
@@ -80,7 +82,7 @@ pub enum Resource<'a> {
 pub async fn request(
     url: &str,
     issuer: Issuer<'_>,
-    resource: Resource<'_>,
+    resource: ProviderResource<'_>,
 ) -> Result<Bytes, FetchError> {
     let uri: Uri = url
         .parse()
@@ -95,35 +97,38 @@ async fn fetch_with_lookup(
     url: &str,
     issuer: Issuer<'_>,
     lookup: impl Future<Output = io::Result<Vec<SocketAddr>>>,
-    resource: Resource<'_>,
+    resource: ProviderResource<'_>,
 ) -> Result<Bytes, FetchError> {
     let uri: Uri = url
         .parse()
         .map_err(|_| FetchError::UrlNotAllowed(url.to_owned()))?;
-    let is_provider_local = issuer
+    let is_provider_on_localhost = issuer
         .url
         .parse()
         .is_ok_and(|provider_uri| is_localhost(&provider_uri));
-    if !is_allowed(&uri, is_provider_local) {
+    if !is_destination_allowed(&uri, is_provider_on_localhost) {
         return Err(FetchError::UrlNotAllowed(url.to_owned()));
     }
     let fetch_error =
         |reason: &(dyn Display + Sync)| FetchError::Failed(url.to_owned(), reason.to_string());
     let fetch_future = async {
-        let forbids_local_addresses = !issuer.allows_local_addresses && !is_provider_local;
-        let addresses = if !forbids_local_addresses && is_proxied(&uri) {
+        let forbids_local_addresses = !issuer.allows_local_addresses && !is_provider_on_localhost;
+        let pinned_addresses = if !forbids_local_addresses && is_proxied(&uri) {
             // If the name resolves to a local address, pin the resolved addresses, which makes the
             // client bypass the proxy. Otherwise pin none, and let the proxy resolve the name.
             let resolved_addresses = timeout(PROXIED_LOOKUP_TIMEOUT.scaled(), lookup)
                 .await
                 .ok()
                 .and_then(Result::ok);
-            resolved_addresses
-                .filter(|addresses| addresses.iter().any(|address| is_local(address.ip())))
+            resolved_addresses.filter(|addresses| {
+                addresses
+                    .iter()
+                    .any(|address| is_host_relative(address.ip()))
+            })
         } else {
             let resolved_addresses = lookup.await.map_err(|error| fetch_error(&error))?;
             let is_permitted =
-                |address: &SocketAddr| !forbids_local_addresses || !is_local(address.ip());
+                |address: &SocketAddr| !forbids_local_addresses || !is_host_relative(address.ip());
             let permitted_addresses: Vec<_> = resolved_addresses
                 .iter()
                 .copied()
@@ -137,7 +142,7 @@ async fn fetch_with_lookup(
             Some(permitted_addresses)
         };
         let client = issuer
-            .build_client(&uri, addresses, CONNECT_TIMEOUT.scaled())
+            .build_client(&uri, pinned_addresses, CONNECT_TIMEOUT.scaled())
             .await
             .map_err(|error| fetch_error(&error))?;
         send_request(&client, &uri, issuer, resource)
@@ -168,33 +173,35 @@ async fn send_request(
     client: &HttpClient,
     uri: &Uri,
     issuer: Issuer<'_>,
-    resource: Resource<'_>,
+    resource: ProviderResource<'_>,
 ) -> Result<Bytes, HttpError> {
     let authority = uri.authority().map_or("", |authority| authority.as_str());
     // Kubernetes serves its keys only as `application/jwk-set+json`, and responds with 406 to a
     // request that accepts only plain JSON.
     let accept_header = match resource {
-        Resource::Keys => "application/jwk-set+json, application/json",
-        Resource::Discovery | Resource::Form(_) => "application/json",
+        ProviderResource::SigningKeys => "application/jwk-set+json, application/json",
+        ProviderResource::Discovery | ProviderResource::Form(_) => "application/json",
     };
     let (mut request, body) = match resource {
-        Resource::Form(post) => {
+        ProviderResource::Form(post) => {
             let request = Request::post(uri)
                 .header(header::CONTENT_TYPE, "application/x-www-form-urlencoded");
             (request, Bytes::from(post.form.clone()))
         }
-        Resource::Discovery | Resource::Keys => (Request::get(uri), Bytes::new()),
+        ProviderResource::Discovery | ProviderResource::SigningKeys => {
+            (Request::get(uri), Bytes::new())
+        }
     };
     request = request
         .header(header::HOST, authority)
         .header(header::ACCEPT, accept_header);
-    if let Resource::Form(FormPost {
+    if let ProviderResource::Form(FormPost {
         authorization: Some(authorization),
         ..
     }) = resource
     {
         request = request.header(header::AUTHORIZATION, authorization);
-    } else if !matches!(resource, Resource::Form(_))
+    } else if !matches!(resource, ProviderResource::Form(_))
         && let Some(token) = issuer.bearer_token(uri).await?
     {
         request = request.header(header::AUTHORIZATION, token);
@@ -212,7 +219,7 @@ async fn send_request(
 
 /// Whether a URL may be requested. Only a provider that is itself on localhost may use localhost
 /// URLs. Plain HTTP is allowed only to localhost.
-fn is_allowed(uri: &Uri, is_provider_local: bool) -> bool {
+fn is_destination_allowed(uri: &Uri, is_provider_local: bool) -> bool {
     if uri
         .authority()
         .is_none_or(|authority| authority.as_str().contains('@'))
@@ -253,7 +260,7 @@ mod tests {
     fn https_is_required_except_for_local_providers() {
         let is_url_allowed = |url: &str, is_provider_local| {
             url.parse()
-                .is_ok_and(|uri| is_allowed(&uri, is_provider_local))
+                .is_ok_and(|uri| is_destination_allowed(&uri, is_provider_local))
         };
         assert!(
             is_url_allowed("https://id.example/realms/a", false)
@@ -290,7 +297,7 @@ mod tests {
 
     #[test]
     fn loopback_and_link_local_addresses_are_local() {
-        let parses_as_local = |address: &str| is_local(address.parse().unwrap());
+        let parses_as_local = |address: &str| is_host_relative(address.parse().unwrap());
         for address in [
             "127.0.0.1",
             "127.9.9.9",
@@ -324,7 +331,7 @@ mod tests {
             url,
             issuer("https://id.example", false),
             lookup(),
-            Resource::Keys,
+            ProviderResource::SigningKeys,
         )
         .await
         .unwrap_err();
@@ -348,7 +355,7 @@ mod tests {
                 url,
                 issuer("https://id.example", true),
                 lookup(),
-                Resource::Keys
+                ProviderResource::SigningKeys
             )
         );
         assert_eq!(first_byte, 22, "expected the first byte of a TLS handshake");
@@ -382,7 +389,13 @@ mod tests {
         let url = format!("http://{address}/a?b");
         let client_task = async {
             let provider_url = format!("http://{address}");
-            let fetch = || request(&url, issuer(&provider_url, false), Resource::Discovery);
+            let fetch = || {
+                request(
+                    &url,
+                    issuer(&provider_url, false),
+                    ProviderResource::Discovery,
+                )
+            };
             (fetch().await, fetch().await)
         };
         let ((), (first_result, redirect_result)) = tokio::join!(server_task, client_task);

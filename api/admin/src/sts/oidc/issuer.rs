@@ -7,7 +7,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use tenfour_outbound::http_client::{HttpClient, Options, port};
+use tenfour_outbound::http_client::{HttpClient, HttpClientOptions, port};
 use tenfour_outbound::tls_client::{self, TlsClientError};
 use tokio::task::{JoinError, spawn_blocking};
 
@@ -132,7 +132,7 @@ impl Issuer<'_> {
         let ca_file = config.and_then(|config| config.ca_file.clone());
         let connect_timeout = Some(connect_timeout);
         let build_task = spawn_blocking(move || {
-            HttpClient::new(Options {
+            HttpClient::new(HttpClientOptions {
                 ca_file: ca_file.as_deref(),
                 addresses,
                 connect_timeout,

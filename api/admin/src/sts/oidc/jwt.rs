@@ -106,7 +106,7 @@ pub struct InvalidSignature;
 pub struct VerificationKey {
     id: Option<String>,
     /// The only algorithm that the key may be used with, if its JWK specifies one.
-    algorithm: Option<String>,
+    required_algorithm: Option<String>,
     /// The algorithms that the key's type and curve support.
     supported_algorithms: &'static [Algorithm],
     decoding_key: DecodingKey,
@@ -181,7 +181,7 @@ impl VerificationKey {
             };
         Some(Self {
             id: jwk.kid,
-            algorithm: jwk.alg,
+            required_algorithm: jwk.alg,
             supported_algorithms,
             decoding_key,
         })
@@ -190,7 +190,7 @@ impl VerificationKey {
     fn supports(&self, algorithm_name: &str, algorithm: Algorithm) -> bool {
         self.supported_algorithms.contains(&algorithm)
             && self
-                .algorithm
+                .required_algorithm
                 .as_deref()
                 .is_none_or(|key_algorithm| key_algorithm == algorithm_name)
     }
@@ -234,7 +234,7 @@ mod tests {
     }
 
     /// Returns whether the signature is valid, or `None` if no key matches.
-    fn check_signature(token: &str, keys: &[VerificationKey]) -> Option<bool> {
+    fn signature_validity(token: &str, keys: &[VerificationKey]) -> Option<bool> {
         UnverifiedToken::parse(token)
             .expect("a well-formed token")
             .verify(keys)
@@ -244,7 +244,7 @@ mod tests {
     #[test]
     fn rfc_example_verifies_and_altered_tokens_fail() {
         let keys = keys_from_jwk(json!({ "kty": "RSA", "n": RSA_MODULUS, "e": "AQAB" }));
-        assert_eq!(check_signature(RS256_TOKEN, &keys), Some(true));
+        assert_eq!(signature_validity(RS256_TOKEN, &keys), Some(true));
         assert_eq!(
             UnverifiedToken::parse(RS256_TOKEN).unwrap().issuer(),
             Some("joe")
@@ -256,13 +256,13 @@ mod tests {
             signing_input.replace("4MTkzODAs", "4MTkzODEs")
         );
         assert_ne!(tampered_token, RS256_TOKEN);
-        assert_eq!(check_signature(&tampered_token, &keys), Some(false));
+        assert_eq!(signature_validity(&tampered_token, &keys), Some(false));
         assert_eq!(
-            check_signature(&format!("{signing_input}."), &keys),
+            signature_validity(&format!("{signing_input}."), &keys),
             Some(false)
         );
         assert_eq!(
-            check_signature(
+            signature_validity(
                 RS256_TOKEN,
                 &keys_from_jwk(
                     json!({ "kty": "RSA", "n": RSA_MODULUS, "e": "AQAB", "alg": "PS256" })
@@ -271,7 +271,7 @@ mod tests {
             None
         );
         assert_eq!(
-            check_signature(
+            signature_validity(
                 RS256_TOKEN,
                 &keys_from_jwk(
                     json!({ "kty": "RSA", "n": RSA_MODULUS, "e": "AQAB", "use": "enc" })
@@ -279,7 +279,7 @@ mod tests {
             ),
             None
         );
-        assert_eq!(check_signature(RS256_TOKEN, &[]), None);
+        assert_eq!(signature_validity(RS256_TOKEN, &[]), None);
     }
 
     #[test]
@@ -294,14 +294,14 @@ mod tests {
             keys_from_jwk(json!({ "kty": "EC", "crv": "P-256", "kid": "1", "x": x, "y": y }));
         let sign = |message: &[u8]| key_pair.sign(&rng, message).unwrap().as_ref().to_vec();
         assert_eq!(
-            check_signature(
+            signature_validity(
                 &build_token(&json!({ "alg": "ES256", "kid": "1" }), sign),
                 &ec_keys
             ),
             Some(true)
         );
         assert_eq!(
-            check_signature(
+            signature_validity(
                 &build_token(&json!({ "alg": "ES256", "kid": "1" }), |_| vec![0; 64]),
                 &ec_keys
             ),
@@ -313,7 +313,7 @@ mod tests {
             json!({ "alg": "HS256" }),
         ] {
             assert_eq!(
-                check_signature(&build_token(&header, sign), &ec_keys),
+                signature_validity(&build_token(&header, sign), &ec_keys),
                 None,
                 "{header}"
             );
@@ -330,12 +330,12 @@ mod tests {
         let signed_token = build_token(&json!({ "alg": "EdDSA" }), |text| {
             key_pair.sign(text).as_ref().to_vec()
         });
-        assert_eq!(check_signature(&signed_token, &ed25519_keys), Some(true));
-        assert_eq!(check_signature(&signed_token, &ec_keys), None);
+        assert_eq!(signature_validity(&signed_token, &ed25519_keys), Some(true));
+        assert_eq!(signature_validity(&signed_token, &ec_keys), None);
         let signed_token = build_token(&json!({ "alg": "Ed25519" }), |text| {
             key_pair.sign(text).as_ref().to_vec()
         });
-        assert_eq!(check_signature(&signed_token, &ed25519_keys), Some(true));
+        assert_eq!(signature_validity(&signed_token, &ed25519_keys), Some(true));
     }
 
     #[test]

@@ -13,7 +13,7 @@ mod jwt;
 pub use issuer::{IdentityProviderConfig, Issuer, IssuerError, Issuers};
 pub use jwt::Claims;
 
-use fetch::Resource;
+use fetch::ProviderResource;
 use jwt::{UnverifiedToken, VerificationKey};
 use parking_lot::Mutex as SyncMutex;
 use serde::Deserialize;
@@ -33,7 +33,7 @@ const KEYS_TTL: Duration = Duration::from_secs(3600);
 const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of providers whose keys are cached. This equals IAM's limit on the number of
 /// providers.
-const PROVIDERS_MAX: usize = 100;
+const CACHED_PROVIDERS_MAX: usize = 100;
 /// Tolerated skew of a provider's clock.
 const CLOCK_SKEW_SECONDS: u64 = 60;
 
@@ -154,13 +154,13 @@ pub fn claim_strings(claim: Option<&Value>) -> Vec<&str> {
 
 fn check_validity_period(claims: &Claims, now_s: u64) -> Result<(), TokenError> {
     // Some providers send fractional seconds.
-    let timestamp_claim = |name: &str| {
+    let claim_as_unix_s = |name: &str| {
         claims
             .get(name)
             .and_then(Value::as_f64)
             .map(|seconds| seconds.max(0.0) as u64)
     };
-    let expires_at_s = timestamp_claim("exp")
+    let expires_at_s = claim_as_unix_s("exp")
         .ok_or_else(|| invalid_token_error("Missing a required claim: exp"))?;
     if expires_at_s.saturating_add(CLOCK_SKEW_SECONDS) <= now_s {
         return Err(TokenError::Expired {
@@ -171,7 +171,7 @@ fn check_validity_period(claims: &Claims, now_s: u64) -> Result<(), TokenError> 
     let max_not_before_s = now_s.saturating_add(CLOCK_SKEW_SECONDS);
     if ["nbf", "iat"]
         .into_iter()
-        .filter_map(timestamp_claim)
+        .filter_map(claim_as_unix_s)
         .any(|not_before_s| not_before_s > max_not_before_s)
     {
         return Err(invalid_token_error(
@@ -183,7 +183,7 @@ fn check_validity_period(claims: &Claims, now_s: u64) -> Result<(), TokenError> 
 
 /// The cached keys of one provider.
 struct KeyCache {
-    url: String,
+    provider_url: String,
     state: Mutex<KeyCacheState>,
 }
 
@@ -192,7 +192,7 @@ struct KeyCacheState {
     last_fetch_attempt_at: Option<Instant>,
     cached_keys: Option<(Instant, Arc<Vec<VerificationKey>>)>,
     /// The error of the last failed fetch.
-    error: Option<TokenError>,
+    last_fetch_error: Option<TokenError>,
 }
 
 impl KeyCacheState {
@@ -201,7 +201,10 @@ impl KeyCacheState {
             Some((fetched_at, keys)) if fetched_at.elapsed() < KEYS_TTL.scaled() => {
                 Ok(keys.clone())
             }
-            _ => Err(self.error.clone().unwrap_or(TokenError::Unreachable)),
+            _ => Err(self
+                .last_fetch_error
+                .clone()
+                .unwrap_or(TokenError::Unreachable)),
         }
     }
 }
@@ -215,13 +218,13 @@ impl KeyCache {
         if let Some(cache) = caches.get(url) {
             return cache.clone();
         }
-        if caches.len() >= PROVIDERS_MAX {
-            // `PROVIDERS_MAX` equals IAM's limit, so a full map must contain providers that have
+        if caches.len() >= CACHED_PROVIDERS_MAX {
+            // `CACHED_PROVIDERS_MAX` equals IAM's limit, so a full map must contain providers that have
             // been deleted. Clear the whole map; keys are fetched again on demand.
             caches.clear();
         }
         let cache = Arc::new(Self {
-            url: url.to_owned(),
+            provider_url: url.to_owned(),
             state: Mutex::default(),
         });
         caches.insert(url.to_owned(), cache.clone());
@@ -247,11 +250,11 @@ impl KeyCache {
             Ok(keys) => state.cached_keys = Some((Instant::now(), Arc::new(keys))),
             Err(error) => {
                 tracing::warn!(
-                    provider = self.url,
+                    provider = self.provider_url,
                     %error,
                     "failed to fetch the keys of an identity provider"
                 );
-                state.error = Some(error.into());
+                state.last_fetch_error = Some(error.into());
             }
         }
         state.unexpired_keys()
@@ -278,12 +281,14 @@ async fn fetch_keys(issuer: Issuer<'_>) -> Result<Vec<VerificationKey>, Provider
     let jwks = match issuer.config.and_then(|config| config.jwks_url.as_deref()) {
         // The operator configured `jwks_url`, so treat it as the issuer's own URL when deciding
         // whether it may be on localhost and may receive the bearer token.
-        Some(url) => fetch::request(url, Issuer { url, ..issuer }, Resource::Keys).await?,
+        Some(url) => {
+            fetch::request(url, Issuer { url, ..issuer }, ProviderResource::SigningKeys).await?
+        }
         None => {
             fetch::request(
                 &fetch_discovery_document(issuer).await?.jwks_uri,
                 issuer,
-                Resource::Keys,
+                ProviderResource::SigningKeys,
             )
             .await?
         }
@@ -299,7 +304,8 @@ async fn fetch_discovery_document(issuer: Issuer<'_>) -> Result<DiscoveryDocumen
         "{}/.well-known/openid-configuration",
         url.trim_end_matches('/')
     );
-    let document_bytes = fetch::request(&discovery_url, issuer, Resource::Discovery).await?;
+    let document_bytes =
+        fetch::request(&discovery_url, issuer, ProviderResource::Discovery).await?;
     let discovery_document: DiscoveryDocument =
         serde_json::from_slice(&document_bytes).map_err(|_| {
             ProviderError::Malformed("The identity provider's discovery document is malformed")

@@ -2,12 +2,12 @@
 //! are written through the regular PUT path, on behalf of the source bucket's owner, who must also
 //! own the target bucket.
 
-use super::{BucketLogs, LogKeyFormat, LogStream, LogTarget, PendingLines};
+use super::{AccessLogBuffer, LogKeyFormat, LogStream, LogTarget, PendingLines};
 use crate::dates::datetime_from_ms;
 use crate::encryption::WriteEncryption;
 use crate::requester::LogDeliveryDecision;
 use crate::transfer::{
-    AccessError, Authorize, BodySummary, ComputedDigests, Destination, Source, SourceError,
+    AccessError, Authorize, BodySummary, ComputedDigests, Source, SourceError, WriteDestination,
     WriteError,
 };
 use crate::{Backend, OpError, now_ms};
@@ -31,7 +31,7 @@ const TIME_FORMAT: &[BorrowedFormatItem<'_>] =
 /// more at shutdown.
 pub async fn run_delivery_loop(
     backend: &dyn Backend,
-    logs: &BucketLogs,
+    logs: &AccessLogBuffer,
     region: &str,
     interval: Duration,
     shutdown: &Notify,
@@ -49,13 +49,13 @@ pub async fn run_delivery_loop(
     }
 }
 
-impl BucketLogs {
+impl AccessLogBuffer {
     /// Writes each log stream's buffered lines as one object. If the target bucket is missing or
     /// the write is denied, drops the lines. After any other error, keeps them for the next flush.
     pub async fn flush(&self, backend: &dyn Backend, region: &str) {
         let PendingLines {
             streams,
-            dropped_lines: dropped_line_count,
+            dropped_since_flush: dropped_line_count,
             ..
         } = std::mem::take(&mut *self.0.pending.lock());
         if dropped_line_count > 0 {
@@ -66,13 +66,13 @@ impl BucketLogs {
         }
         for (stream, lines) in streams {
             let Some(key) = stream.generate_key(region, now_ms()) else {
-                self.count_dropped_lines(&lines);
+                self.record_dropped_lines(&lines);
                 continue;
             };
             match stream.store(backend, key, &lines).await {
                 Ok(()) => {}
                 Err(WriteError::Access(error)) => {
-                    self.count_dropped_lines(&lines);
+                    self.record_dropped_lines(&lines);
                     let (source, target) = (&stream.source_bucket, &stream.target.bucket);
                     tracing::warn!(
                         %source,
@@ -129,7 +129,7 @@ impl LogStream {
         self.target.generate_key(
             &self.source_bucket,
             region,
-            self.day.map_or(now_ms, |day| day * DAY_MS),
+            self.event_day.map_or(now_ms, |day| day * DAY_MS),
         )
     }
 
@@ -154,7 +154,7 @@ impl LogStream {
             target_bucket,
             key: key.clone(),
         };
-        let destination = Destination::Object {
+        let destination = WriteDestination::Object {
             key,
             headers,
             precondition: Precondition::None,
@@ -188,7 +188,7 @@ impl Authorize for LogDeliveryAuthorizer<'_> {
             target_bucket,
             &self.key,
         ) == LogDeliveryDecision::Denied;
-        if target_bucket.owner == self.stream.owner && !is_denied {
+        if target_bucket.owner == self.stream.source_owner && !is_denied {
             Ok(target_bucket.clone())
         } else {
             Err(AccessError::Denied)
@@ -242,9 +242,9 @@ mod tests {
             };
             let stream = LogStream {
                 source_bucket: BucketName::new("photos").unwrap(),
-                owner: "a".into(),
+                source_owner: "a".into(),
                 target,
-                day,
+                event_day: day,
             };
             let key = stream.generate_key("us-east-1", 784_111_777_000).unwrap();
             let (prefix, suffix) = key.as_str().rsplit_once('-').unwrap();

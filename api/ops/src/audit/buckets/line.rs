@@ -92,7 +92,7 @@ pub struct AccessLogEntry<'a> {
 }
 
 impl AccessLogEntry<'_> {
-    pub(super) fn format_line(&self, owner: &str, bucket: &str) -> String {
+    pub(super) fn format_line(&self, bucket_owner: &str, bucket: &str) -> String {
         let formatted_time = datetime_from_ms(self.time_ms)
             .format(TIME_FORMAT)
             .unwrap_or_default();
@@ -114,7 +114,7 @@ impl AccessLogEntry<'_> {
             line,
             "{} {} [{formatted_time}] {} {} {} {} {} \"{}\" {} {} {} {} {} {} \"{}\" \"{}\" {} - {} {} {} \
              {} {} - -",
-            escape_unquoted(Some(owner)),
+            escape_unquoted(Some(bucket_owner)),
             escape_unquoted(Some(bucket)),
             escape_unquoted(client_ip.as_deref()),
             escape_unquoted(self.requester),

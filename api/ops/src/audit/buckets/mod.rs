@@ -74,15 +74,15 @@ impl LogTarget {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct LogStream {
     source_bucket: BucketName,
-    owner: String,
+    source_owner: String,
     target: LogTarget,
     /// For `ByEventTime`: the day of the requests, counted from the Unix epoch.
-    day: Option<u64>,
+    event_day: Option<u64>,
 }
 
 /// The buffer of undelivered access log lines of all buckets. Clones share the buffer.
 #[derive(Clone, Default)]
-pub struct BucketLogs(Arc<SharedBuffer>);
+pub struct AccessLogBuffer(Arc<SharedBuffer>);
 
 #[derive(Default)]
 struct SharedBuffer {
@@ -90,7 +90,7 @@ struct SharedBuffer {
     /// Notified when a stream reaches `FLUSH_THRESHOLD_BYTES`.
     flush_needed: Notify,
     /// Total number of dropped lines.
-    dropped_lines: Arc<AtomicU64>,
+    total_dropped_lines: Arc<AtomicU64>,
 }
 
 #[derive(Default)]
@@ -98,33 +98,33 @@ struct PendingLines {
     streams: BTreeMap<LogStream, String>,
     bytes: usize,
     /// Lines dropped since the last flush because the buffer was full.
-    dropped_lines: u64,
+    dropped_since_flush: u64,
 }
 
 /// A handle for writing to one bucket's access log.
-pub struct BucketLog {
-    logs: BucketLogs,
+pub struct BucketLogWriter {
+    buffer: AccessLogBuffer,
     source_bucket: BucketName,
     owner: String,
     target: LogTarget,
 }
 
-impl BucketLogs {
-    /// Creates an empty buffer that counts dropped lines in `dropped_lines`.
+impl AccessLogBuffer {
+    /// Creates an empty buffer that counts dropped lines in `dropped_since_flush`.
     pub fn new(dropped_lines: Arc<AtomicU64>) -> Self {
         Self(Arc::new(SharedBuffer {
-            dropped_lines,
+            total_dropped_lines: dropped_lines,
             ..SharedBuffer::default()
         }))
     }
 
     /// Returns the bucket's log, if logging is enabled for it.
-    pub fn for_bucket(&self, bucket_name: &BucketName, config: &Config) -> Option<BucketLog> {
+    pub fn for_bucket(&self, bucket_name: &BucketName, config: &Config) -> Option<BucketLogWriter> {
         let bucket_entry = config.buckets.get(bucket_name)?;
         let target =
             (*LogTarget::from_settings(config.settings.get(&bucket_entry.id)?)?).clone()?;
-        Some(BucketLog {
-            logs: self.clone(),
+        Some(BucketLogWriter {
+            buffer: self.clone(),
             source_bucket: bucket_name.clone(),
             owner: bucket_entry.owner.clone(),
             target,
@@ -136,9 +136,11 @@ impl BucketLogs {
         self.0.pending.lock().streams.is_empty()
     }
 
-    fn count_dropped_lines(&self, lines: &str) -> u64 {
+    fn record_dropped_lines(&self, lines: &str) -> u64 {
         let count = lines.matches('\n').count() as u64;
-        self.0.dropped_lines.fetch_add(count, Ordering::Relaxed);
+        self.0
+            .total_dropped_lines
+            .fetch_add(count, Ordering::Relaxed);
         count
     }
 
@@ -150,7 +152,7 @@ impl BucketLogs {
         if pending.bytes + lines.len() > BUFFER_BYTES_MAX
             || stream_bytes + lines.len() > STREAM_BYTES_MAX
         {
-            pending.dropped_lines += self.count_dropped_lines(lines);
+            pending.dropped_since_flush += self.record_dropped_lines(lines);
             return false;
         }
         pending.bytes += lines.len();
@@ -161,7 +163,7 @@ impl BucketLogs {
     }
 }
 
-impl BucketLog {
+impl BucketLogWriter {
     /// Logs a request.
     pub fn write(&self, entry: &AccessLogEntry<'_>) {
         const DAY_MS: u64 = 86_400_000;
@@ -174,15 +176,15 @@ impl BucketLog {
         } = self;
         let stream = LogStream {
             source_bucket: source_bucket_name.clone(),
-            owner: owner.clone(),
+            source_owner: owner.clone(),
             target: target.clone(),
-            day,
+            event_day: day,
         };
-        if self.logs.append(
+        if self.buffer.append(
             stream,
             &entry.format_line(owner, source_bucket_name.as_str()),
         ) {
-            self.logs.0.flush_needed.notify_one();
+            self.buffer.0.flush_needed.notify_one();
         }
     }
 }
@@ -194,9 +196,9 @@ mod tests {
     #[test]
     fn busy_bucket_does_not_starve_others() {
         let dropped_lines = Arc::<AtomicU64>::default();
-        let logs = BucketLogs::new(dropped_lines.clone());
-        let log_for_bucket = |name: &str| BucketLog {
-            logs: logs.clone(),
+        let logs = AccessLogBuffer::new(dropped_lines.clone());
+        let log_for_bucket = |name: &str| BucketLogWriter {
+            buffer: logs.clone(),
             source_bucket: BucketName::new(name).unwrap(),
             owner: "a".into(),
             target: LogTarget {
@@ -227,10 +229,13 @@ mod tests {
         for _ in 0..5000 {
             busy_log.write(&entry);
         }
-        let initial_dropped_count = dropped_lines.load(Ordering::Relaxed);
-        assert!(initial_dropped_count > 0);
+        let dropped_from_busy_bucket = dropped_lines.load(Ordering::Relaxed);
+        assert!(dropped_from_busy_bucket > 0);
         quiet_log.write(&entry);
-        assert_eq!(dropped_lines.load(Ordering::Relaxed), initial_dropped_count);
+        assert_eq!(
+            dropped_lines.load(Ordering::Relaxed),
+            dropped_from_busy_bucket
+        );
         let pending = logs.0.pending.lock();
         assert!(
             pending.streams.len() == 2

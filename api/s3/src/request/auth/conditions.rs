@@ -10,7 +10,7 @@ use hyper::http::request::Parts;
 use hyper::{HeaderMap, Uri};
 use tenfour_access::Context;
 use tenfour_ops::attributes::is_attribute_header;
-use tenfour_ops::condition_keys::{ConditionValue, from_headers};
+use tenfour_ops::condition_keys::{ConditionKeyValue, from_headers};
 use tenfour_ops::now_ms;
 use tenfour_ops::requester::ConditionSource;
 use time::OffsetDateTime;
@@ -58,7 +58,7 @@ impl HttpConditionSource {
         is_rdma_control: bool,
     ) -> Self {
         let signature = match signature {
-            SignatureKind::Header(_) => SignatureType::HeaderV4,
+            SignatureKind::HeaderV4(_) => SignatureType::HeaderV4,
             SignatureKind::HeaderV2 => SignatureType::HeaderV2,
             SignatureKind::PresignedV4 => SignatureType::PresignedV4,
             SignatureKind::PresignedV2 => SignatureType::PresignedV2,
@@ -103,7 +103,7 @@ impl HttpConditionSource {
     }
 }
 
-fn signature_age_condition(signed_at: &str) -> Option<ConditionValue> {
+fn signature_age_condition(signed_at: &str) -> Option<ConditionKeyValue> {
     let date = dates::parse(signed_at)?;
     let signed_at_ms =
         u64::try_from((date - OffsetDateTime::UNIX_EPOCH).whole_milliseconds()).ok()?;
@@ -115,7 +115,7 @@ fn signature_age_condition(signed_at: &str) -> Option<ConditionValue> {
 
 /// Returns the condition keys that describe a form upload's signature. `date` is the `x-amz-date`
 /// field; it is ignored for SigV2, which does not sign it.
-pub fn form_signature_conditions(is_v2: bool, date: Option<&str>) -> Vec<ConditionValue> {
+pub fn form_signature_conditions(is_v2: bool, date: Option<&str>) -> Vec<ConditionKeyValue> {
     let version_condition = (
         "s3:signatureversion".to_owned(),
         if is_v2 { "AWS" } else { "AWS4-HMAC-SHA256" }.to_owned(),

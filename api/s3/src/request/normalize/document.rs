@@ -2,7 +2,7 @@
 //! verified.
 
 use super::xml::normalize;
-use crate::body::buffered::{is_aws_chunked, verify};
+use crate::body::buffered::{is_aws_chunked, verify_digests};
 use crate::body::expected::ExpectedDigests;
 use crate::errors::to_s3_error;
 use crate::query::Query;
@@ -72,13 +72,14 @@ pub async fn read(request: &mut S3Request<Body>) -> S3Result<Body> {
     let read_result = request.input.store_all_limited(max_bytes).await;
     let xml = read_result.map_err(|_| to_s3_error(SourceError::SignatureMismatch))?;
     if is_aws_chunked(&request.headers) {
-        let expected_digests = ExpectedDigests::for_document(&request.headers, request.uri.query())
-            .map_err(to_s3_error)?;
+        let expected_digests =
+            ExpectedDigests::from_document_headers(&request.headers, request.uri.query())
+                .map_err(to_s3_error)?;
         let trailers = request
             .trailing_headers
             .as_ref()
             .and_then(s3s::TrailingHeaders::take);
-        verify(
+        verify_digests(
             &xml,
             &expected_digests,
             &header_pairs(&trailers.unwrap_or_default()),

@@ -75,7 +75,7 @@ fn remove_if_empty(value: &str) -> Option<String> {
 
 /// Returns whether an `x-amz-*` header is significant even when empty. User metadata may be empty.
 /// Dropping an empty copy source or RDMA header would make a PUT store an empty object.
-pub fn keeps_empty_value(name: &str) -> bool {
+pub fn is_significant_when_empty(name: &str) -> bool {
     name.starts_with(USER_METADATA_PREFIX) || name == "x-amz-copy-source" || name.contains("rdma")
 }
 
@@ -87,7 +87,8 @@ pub fn canonicalize_headers(headers: &HeaderMap) -> Option<HeaderMap> {
     let rewrite_header = |name: &HeaderName, value: &HeaderValue| {
         let name = name.as_str();
         if value.is_empty() {
-            return (name.starts_with("x-amz-") && !keeps_empty_value(name)).then_some(None);
+            return (name.starts_with("x-amz-") && !is_significant_when_empty(name))
+                .then_some(None);
         }
         let (_, rewrite) = HEADER_REWRITES
             .iter()
@@ -230,7 +231,7 @@ impl S3Route for NormalizingRoute {
         let canonical_headers = canonicalize_headers(&request.headers).unwrap_or(request.headers);
         let mut normalized_request = Request::new(body);
         *normalized_request.method_mut() = request.method;
-        *normalized_request.uri_mut() = strip_signature(&request.uri)
+        *normalized_request.uri_mut() = normalize_uri(&request.uri)
             .ok_or_else(|| internal_error("failed to rebuild the URI of the normalized request"))?;
         *normalized_request.headers_mut() =
             apply_header_rewrites(canonical_headers.clone(), rewrites.header_rewrites);
@@ -280,7 +281,7 @@ fn rewrite_parameter(pair: &str) -> Option<String> {
 }
 
 /// Returns the URI without signature parameters, and with the other parameters normalised.
-pub fn strip_signature(uri: &Uri) -> Option<Uri> {
+pub fn normalize_uri(uri: &Uri) -> Option<Uri> {
     let is_signature_parameter = |pair: &&str| {
         let name = pair.split('=').next().unwrap_or_default();
         let name = percent_decode(name, true).unwrap_or_default();
@@ -303,7 +304,7 @@ pub fn strip_signature(uri: &Uri) -> Option<Uri> {
 mod tests {
     use super::*;
 
-    fn is_marked(method: Method, ranges: &[&str]) -> bool {
+    fn is_marked_for_normalization(method: Method, ranges: &[&str]) -> bool {
         let mut request = Request::builder().method(method);
         for range in ranges {
             request = request.header(RANGE, *range);
@@ -314,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn only_invalid_ranges_are_marked() {
+    fn only_invalid_ranges_need_normalization() {
         for range in [
             "bytes=5-2",
             "bytes=0-1,4-5",
@@ -323,28 +324,43 @@ mod tests {
             "bytes=-",
             "bytes",
         ] {
-            assert!(is_marked(Method::GET, &[range]), "{range}");
-            assert!(is_marked(Method::HEAD, &[range]), "{range}");
-            assert!(!is_marked(Method::PUT, &[range]), "{range}");
+            assert!(
+                is_marked_for_normalization(Method::GET, &[range]),
+                "{range}"
+            );
+            assert!(
+                is_marked_for_normalization(Method::HEAD, &[range]),
+                "{range}"
+            );
+            assert!(
+                !is_marked_for_normalization(Method::PUT, &[range]),
+                "{range}"
+            );
         }
         for range in ["bytes=0-0", "bytes=7-", "bytes=-9", "bytes=-0", ""] {
-            assert!(!is_marked(Method::GET, &[range]), "{range}");
+            assert!(
+                !is_marked_for_normalization(Method::GET, &[range]),
+                "{range}"
+            );
         }
-        assert!(!is_marked(Method::GET, &[]));
-        assert!(is_marked(Method::GET, &["bytes=0-0", "bytes=0-0"]));
+        assert!(!is_marked_for_normalization(Method::GET, &[]));
+        assert!(is_marked_for_normalization(
+            Method::GET,
+            &["bytes=0-0", "bytes=0-0"]
+        ));
     }
 
     #[test]
     fn signature_is_stripped_from_uri() {
         let signed_uri = "/b/k?X-Amz-Signature=s&response-content-type=a&X%2DAmz-Date=d&Signature=x&partNumber=1";
-        let uri = strip_signature(&signed_uri.parse().unwrap()).unwrap();
+        let uri = normalize_uri(&signed_uri.parse().unwrap()).unwrap();
         assert_eq!(uri, "/b/k?response-content-type=a&partNumber=1");
     }
 
     #[test]
     fn query_date_is_rewritten() {
         let canonical_uri = "/b/k?response-expires=Tue%2C%2009%20Aug%202022%2001%3A01%3A01%20GMT";
-        let is_marked = |method: Method, uri: &str| {
+        let needs_normalization = |method: Method, uri: &str| {
             let mut parts = Request::builder()
                 .method(method)
                 .uri(uri)
@@ -361,19 +377,22 @@ mod tests {
         ] {
             let uri = format!("/b/k?X-Amz-Signature=s&response-expires={nonstandard_date}");
             assert!(
-                is_marked(Method::GET, &uri) && is_marked(Method::HEAD, &uri),
+                needs_normalization(Method::GET, &uri) && needs_normalization(Method::HEAD, &uri),
                 "{nonstandard_date}"
             );
-            assert!(!is_marked(Method::PUT, &uri), "{nonstandard_date}");
+            assert!(
+                !needs_normalization(Method::PUT, &uri),
+                "{nonstandard_date}"
+            );
             assert_eq!(
-                strip_signature(&uri.parse().unwrap()).unwrap(),
+                normalize_uri(&uri.parse().unwrap()).unwrap(),
                 canonical_uri,
                 "{nonstandard_date}"
             );
         }
         assert!(
-            !is_marked(Method::GET, canonical_uri)
-                && !is_marked(Method::GET, "/b/k?response-expires=0")
+            !needs_normalization(Method::GET, canonical_uri)
+                && !needs_normalization(Method::GET, "/b/k?response-expires=0")
         );
     }
 }

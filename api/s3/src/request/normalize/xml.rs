@@ -47,11 +47,11 @@ pub fn normalize(xml: &[u8]) -> Result<Bytes, Rejection> {
         let event = reader.read_event();
         let offset = reader.error_position();
         match event.map_err(|error| malformed_xml_error(format!("{error}, at byte {offset}")))? {
-            Event::Start(tag) => writer.open(&tag)?,
-            Event::End(tag) => writer.close(tag.local_name().as_ref())?,
+            Event::Start(tag) => writer.start_element(&tag)?,
+            Event::End(tag) => writer.end_element(tag.local_name().as_ref())?,
             Event::Empty(tag) => {
-                writer.open(&tag)?;
-                writer.close(tag.local_name().as_ref())?;
+                writer.start_element(&tag)?;
+                writer.end_element(tag.local_name().as_ref())?;
             }
             Event::Text(text) => {
                 writer.append_text(&text.xml10_content().map_err(malformed_xml_error)?)?;
@@ -123,7 +123,7 @@ struct DocumentWriter {
 }
 
 impl DocumentWriter {
-    fn open(&mut self, tag: &BytesStart<'_>) -> Result<(), Rejection> {
+    fn start_element(&mut self, tag: &BytesStart<'_>) -> Result<(), Rejection> {
         if self.depth == 0 && self.output.is_some() {
             return Err(malformed_xml_error(
                 "the document has more than one root element",
@@ -138,8 +138,8 @@ impl DocumentWriter {
         Ok(())
     }
 
-    fn close(&mut self, tag: &[u8]) -> Result<(), Rejection> {
-        let name = normalize_element_name(tag, self.depth == 1)?;
+    fn end_element(&mut self, tag_name: &[u8]) -> Result<(), Rejection> {
+        let name = normalize_element_name(tag_name, self.depth == 1)?;
         unsupported::check_element(&name, &self.pending_text)?;
         if self.is_leaf {
             self.pending_text = normalize_value(&name, std::mem::take(&mut self.pending_text))?;
@@ -273,7 +273,7 @@ fn normalize_value(element_name: &str, text: String) -> Result<String, Rejection
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::response::xml::escape_references;
+    use crate::response::xml::escape_unsafe_characters;
     use proptest::prelude::*;
 
     fn normalize_to_string(xml: impl AsRef<[u8]>) -> Result<String, String> {
@@ -390,7 +390,7 @@ mod tests {
         fn any_key_text_round_trips(text in "(\\PC|\\p{Cc}|[<&>\"'\\]\u{fffe}\u{ffff}\u{2028}]){0,20}") {
             let escaped_key = quick_xml::escape::escape(text.as_str());
             let document = format!("<Delete><Object><Key>{escaped_key}</Key></Object></Delete>");
-            let response_xml = escape_references(Bytes::from(document));
+            let response_xml = escape_unsafe_characters(Bytes::from(document));
             let normalized_xml = normalize(&response_xml).unwrap();
             let key = quick_xml::escape::minimal_escape(text.as_str());
             let expected = format!("<Delete><Object><Key>{key}</Key></Object></Delete>");

@@ -25,10 +25,10 @@ use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::http::Extensions;
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, StatusCode, Uri};
-use output::{Output, Totals};
+use output::{BundleTotals, BundleWriter};
 use parking_lot::Mutex;
 use quick_xml::escape::minimal_escape;
-use request::{OnError, Options};
+use request::{BundleOptions, KeyErrorMode};
 use s3s::route::S3Route;
 use s3s::{Body, S3ErrorCode, S3Request, S3Response, S3Result};
 use serde_json::json;
@@ -135,18 +135,24 @@ impl BundleRoute {
         customer_key: Option<CustomerKey>,
     ) -> Result<S3Response<Body>, Rejection> {
         let backend = self.operations.backend.clone();
-        let denial = || errors::rejection(S3ErrorCode::AccessDenied, "Access Denied");
-        let credentials = request.credentials.as_ref().ok_or_else(denial)?;
+        let access_denied_error = || errors::rejection(S3ErrorCode::AccessDenied, "Access Denied");
+        let credentials = request
+            .credentials
+            .as_ref()
+            .ok_or_else(access_denied_error)?;
         let requester = Requester::new(&credentials.access_key, credentials.secret_key.expose())
             .with_request_context(request.extensions.get())
             .with_session(request.extensions.get());
         self.key_usage.record(&requester, "s3");
         request::check_query(request.uri.query())?;
-        let options = Options::from_headers(&request.headers)?;
+        let options = BundleOptions::from_headers(&request.headers)?;
         let domain = self.operations.domain.as_deref();
         let (bucket, _) = host::bucket_and_path(&request.headers, &request.uri, domain)
             .ok_or_else(|| {
-                errors::rejection(S3ErrorCode::InvalidBucketName, "A bundle request must name a valid bucket.")
+                errors::rejection(
+                    S3ErrorCode::InvalidBucketName,
+                    "A bundle request must name a valid bucket.",
+                )
             })?;
         let expected_owner = joined_values(&request.headers, "x-amz-expected-bucket-owner");
         let access = requester.access_request(bucket.clone(), expected_owner.as_deref());
@@ -159,15 +165,15 @@ impl BundleRoute {
             .store_all_limited(XML_BYTES_MAX as usize)
             .await;
         let keys = parse_keys(&body.map_err(|_| SourceError::SignatureMismatch)?)?;
-        let key_bytes = keys
+        let memory_per_key = keys
             .iter()
             .map(|key| KEY_OVERHEAD_BYTES + KEY_COPIES * key.len());
-        let memory_bytes = BUNDLE_OVERHEAD_BYTES + key_bytes.sum::<usize>();
+        let memory_bytes = BUNDLE_OVERHEAD_BYTES + memory_per_key.sum::<usize>();
         let memory_permit = self
             .reserve_memory(access.account(), memory_bytes as u64)
             .await;
         let memory_permit = memory_permit.ok_or_else(slow_down)?;
-        let to_read = |key: &String| {
+        let batch_read_for_key = |key: &String| {
             let access = access
                 .with_separate_audit_entry(None)
                 .for_actions(&[actions::GET_OBJECT], Some(key));
@@ -175,7 +181,7 @@ impl BundleRoute {
                 .map_err(|error| Rejection::new("InvalidArgument", error.to_string()))
                 .inspect_err(|error| access.record_failure(error.code()))?;
             Ok(BatchRead {
-                access,
+                access_request: access,
                 key,
                 range: ReadRange::All,
             })
@@ -184,7 +190,7 @@ impl BundleRoute {
             BucketName::new(name).is_ok_and(|name| backend.config().buckets.contains_key(&name))
         };
         let bundle = Bundle {
-            reads: keys.iter().map(to_read).collect(),
+            reads: keys.iter().map(batch_read_for_key).collect(),
             keys,
             bucket_counters: self
                 .request_counters
@@ -194,8 +200,8 @@ impl BundleRoute {
             customer_key,
             on_error: options.on_error,
         };
-        let first_objects = bundle.open(0).await;
-        if options.on_error == OnError::Fail {
+        let first_objects = bundle.open_batch(0).await;
+        if options.on_error == KeyErrorMode::Fail {
             let first_errors: Vec<_> = first_objects
                 .iter()
                 .map(|object| object.as_ref().err().cloned())
@@ -204,7 +210,7 @@ impl BundleRoute {
                 return Ok(response);
             }
         }
-        let (output, response) = Output::new(options.compression);
+        let (output, response) = BundleWriter::new(options.compression);
         tokio::spawn(async move {
             let _memory_permit = memory_permit;
             match timeout(
@@ -214,7 +220,9 @@ impl BundleRoute {
             .await
             {
                 Ok(Ok(())) => {}
-                Ok(Err(error)) => tracing::debug!(%bucket, %error, "bundle response aborted before the archive was complete"),
+                Ok(Err(error)) => {
+                    tracing::debug!(%bucket, %error, "bundle response aborted before the archive was complete");
+                }
                 Err(_) => tracing::info!(%bucket, "bundle response timed out and was aborted"),
             }
         });
@@ -228,14 +236,14 @@ struct Bundle {
     /// For each of `keys`, its read request, or the error if the key is invalid.
     reads: Vec<Result<BatchRead, Rejection>>,
     customer_key: Option<CustomerKey>,
-    on_error: OnError,
+    on_error: KeyErrorMode,
     request_counters: Arc<RequestCounters>,
     bucket_counters: Option<Arc<BucketCounters>>,
 }
 
 impl Bundle {
     /// Opens up to `KEYS_PER_LOOKUP` objects, starting with the key at index `position`.
-    async fn open(&self, position: usize) -> Vec<OpenResult> {
+    async fn open_batch(&self, position: usize) -> Vec<OpenResult> {
         let reads = &self.reads[position..self.reads.len().min(position + KEYS_PER_LOOKUP)];
         batch::open_many(&*self.backend, reads, self.customer_key.as_ref()).await
     }
@@ -249,7 +257,7 @@ impl Bundle {
     ) -> Result<Option<S3Response<Body>>, Rejection> {
         let started_at = Instant::now();
         while errors.len() < self.keys.len() {
-            let objects = self.open(errors.len()).await;
+            let objects = self.open_batch(errors.len()).await;
             errors.extend(objects.into_iter().map(Result::err));
         }
         let (mut missing_keys, mut other_error) = (Vec::new(), None);
@@ -268,18 +276,22 @@ impl Bundle {
         }
     }
 
-    async fn write(&self, first_objects: Vec<OpenResult>, mut output: Output) -> io::Result<()> {
+    async fn write(
+        &self,
+        first_objects: Vec<OpenResult>,
+        mut output: BundleWriter,
+    ) -> io::Result<()> {
         let (mut objects, mut position) = (first_objects.into_iter(), 0);
-        let (mut totals, mut skipped_keys) = (Totals::default(), Vec::new());
+        let (mut totals, mut skipped_keys) = (BundleTotals::default(), Vec::new());
         let member_names = tar::MemberNames::new(&self.keys);
         while position < self.keys.len() {
             let started_at = Instant::now();
             if objects.len() == 0 {
-                objects = self.open(position).await.into_iter();
+                objects = self.open_batch(position).await.into_iter();
             }
-            let window = batch::next_window(&*self.backend, &mut objects).await;
+            let next_objects = batch::next_window(&*self.backend, &mut objects).await;
             let duration = started_at.elapsed();
-            for object in window {
+            for object in next_objects {
                 let key = &self.keys[position];
                 let object = object.and_then(|object| self.authorize_again(position, object));
                 self.record(position, object.as_ref().err(), duration);
@@ -289,7 +301,7 @@ impl Bundle {
                         totals.object_bytes += object.manifest.size;
                         write_object(&mut output, &member_names.for_key(key), object).await?;
                     }
-                    Err(error) if self.on_error == OnError::Skip => {
+                    Err(error) if self.on_error == KeyErrorMode::Skip => {
                         skipped_keys.push(json!({ "key": key, "reason": error.code() }));
                     }
                     Err(error) => return Err(io::Error::other(error.message().to_owned())),
@@ -324,9 +336,9 @@ impl Bundle {
     /// entry. Its bytes are counted under the bundle request instead.
     fn record(&self, position: usize, error: Option<&Rejection>, duration: Duration) {
         let read = self.reads[position].as_ref().ok();
-        let context = read.and_then(|read| read.access.requester().request_context());
+        let context = read.and_then(|read| read.access_request.requester().request_context());
         if let Some((read, error)) = read.zip(error) {
-            read.access.record_failure(error.code());
+            read.access_request.record_failure(error.code());
         }
         let status = error.map_or(StatusCode::OK, |error| {
             let status = to_s3_error(error.clone()).status_code();
@@ -347,14 +359,18 @@ impl Bundle {
             time_ms: now_ms(),
             id: context.map_or_else(String::new, |context| context.id.to_string()),
             path: read.map_or_else(String::new, |read| {
-                percent_encode(&format!("/{}/{}", read.access.bucket(), read.key))
+                percent_encode(&format!("/{}/{}", read.access_request.bucket(), read.key))
             }),
             ..SlowRequest::default()
         });
     }
 }
 
-async fn write_object(output: &mut Output, name: &str, mut object: OpenObject) -> io::Result<()> {
+async fn write_object(
+    output: &mut BundleWriter,
+    name: &str,
+    mut object: OpenObject,
+) -> io::Result<()> {
     let (size, mut written_bytes) = (object.manifest.size, 0);
     let header = tar::header(name, size, object.manifest.modified_ms);
     output.write(&header).await?;

@@ -19,15 +19,15 @@ const TRAILER_NAMES: &str = "x-tigris-bundle-count, x-tigris-bundle-bytes, x-tig
 
 /// The values of the response's trailers.
 #[derive(Default)]
-pub(super) struct Totals {
+pub(super) struct BundleTotals {
     pub(super) object_count: usize,
     pub(super) object_bytes: u64,
     pub(super) skipped_count: usize,
 }
 
-/// Writes the response body. If it is dropped before [`Output::finish`], the response is aborted.
-pub(super) struct Output {
-    chunk: Vec<u8>,
+/// Writes the response body. If it is dropped before [`BundleWriter::finish`], the response is aborted.
+pub(super) struct BundleWriter {
+    pending_chunk: Vec<u8>,
     compressor: Option<Compressor>,
     frame_sender: mpsc::Sender<Frame<Bytes>>,
 }
@@ -53,7 +53,7 @@ impl Compressor {
     }
 }
 
-impl Output {
+impl BundleWriter {
     pub(super) fn new(compression: Compression) -> (Self, S3Response<Body>) {
         let (content_type, compressor) = match compression {
             Compression::None => ("application/x-tar", None),
@@ -86,7 +86,7 @@ impl Output {
         ]);
         let body = Body::http_body_unsync(StreamBody::new(futures::StreamExt::fuse(stream)));
         let output = Self {
-            chunk: Vec::with_capacity(CHUNK_BYTES),
+            pending_chunk: Vec::with_capacity(CHUNK_BYTES),
             compressor,
             frame_sender,
         };
@@ -96,19 +96,19 @@ impl Output {
     /// Appends `data` to the archive. Fails if the client has disconnected.
     pub(super) async fn write(&mut self, mut data: &[u8]) -> io::Result<()> {
         while !data.is_empty() {
-            if self.chunk.len() == CHUNK_BYTES {
+            if self.pending_chunk.len() == CHUNK_BYTES {
                 self.send_chunk(false).await?;
-                self.chunk.reserve_exact(CHUNK_BYTES);
+                self.pending_chunk.reserve_exact(CHUNK_BYTES);
             }
             let (fitting_data, rest) =
-                data.split_at(data.len().min(CHUNK_BYTES - self.chunk.len()));
-            self.chunk.extend_from_slice(fitting_data);
+                data.split_at(data.len().min(CHUNK_BYTES - self.pending_chunk.len()));
+            self.pending_chunk.extend_from_slice(fitting_data);
             data = rest;
         }
         Ok(())
     }
 
-    pub(super) async fn finish(mut self, totals: &Totals) -> io::Result<()> {
+    pub(super) async fn finish(mut self, totals: &BundleTotals) -> io::Result<()> {
         self.send_chunk(true).await?;
         let trailer_names = TRAILER_NAMES.split(", ").map(HeaderName::from_static);
         let trailer_values: [HeaderValue; 3] = [
@@ -121,7 +121,7 @@ impl Output {
     }
 
     async fn send_chunk(&mut self, is_last: bool) -> io::Result<()> {
-        let mut chunk = std::mem::take(&mut self.chunk);
+        let mut chunk = std::mem::take(&mut self.pending_chunk);
         if let Some(mut compressor) = self.compressor.take() {
             // Compress on a blocking thread. A chunk takes milliseconds, which would delay other
             // requests on this runtime thread.

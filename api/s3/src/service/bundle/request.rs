@@ -18,7 +18,7 @@ const ON_ERROR_HEADER: &str = "x-tigris-bundle-on-error";
 const COMPRESSION_HEADER: &str = "x-tigris-bundle-compression";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum OnError {
+pub(super) enum KeyErrorMode {
     Skip,
     Fail,
 }
@@ -30,12 +30,12 @@ pub(super) enum Compression {
     Zstd,
 }
 
-pub(super) struct Options {
-    pub(super) on_error: OnError,
+pub(super) struct BundleOptions {
+    pub(super) on_error: KeyErrorMode,
     pub(super) compression: Compression,
 }
 
-impl Options {
+impl BundleOptions {
     pub(super) fn from_headers(headers: &HeaderMap) -> Result<Self, Rejection> {
         reject_unsupported(headers)?;
         let is_unsupported = |name: &&str| {
@@ -64,8 +64,8 @@ impl Options {
             return Err(invalid_header_error(FORMAT_HEADER, "tar"));
         }
         let on_error = match joined_values(headers, ON_ERROR_HEADER).as_deref() {
-            None | Some("skip") => OnError::Skip,
-            Some("fail") => OnError::Fail,
+            None | Some("skip") => KeyErrorMode::Skip,
+            Some("fail") => KeyErrorMode::Fail,
             Some(_) => return Err(invalid_header_error(ON_ERROR_HEADER, "skip or fail")),
         };
         let compression = match joined_values(headers, COMPRESSION_HEADER).as_deref() {

@@ -37,14 +37,14 @@ impl<'a> MemberNames<'a> {
     /// Returns the member name for `key`: the key itself, or its escaped form if it is unsafe as a
     /// path or is a parent directory of another key.
     pub(super) fn for_key<'key>(&self, key: &'key str) -> Cow<'key, str> {
-        if is_safe_path(key) && !self.is_directory(key) {
+        if is_safe_path(key) && !self.is_parent_of_another_key(key) {
             key.into()
         } else {
-            escape(key).into()
+            escape_key(key).into()
         }
     }
 
-    fn is_directory(&self, key: &str) -> bool {
+    fn is_parent_of_another_key(&self, key: &str) -> bool {
         let prefix = format!("{key}/");
         let position = self
             .safe_keys
@@ -66,7 +66,7 @@ fn is_safe_path(key: &str) -> bool {
 /// Percent-encodes a key as a file name in `ESCAPED_DIRECTORY`. A name that is too long is split
 /// into nested directories. Their names end with `+`, so that they cannot collide with an escaped
 /// file name.
-fn escape(key: &str) -> String {
+fn escape_key(key: &str) -> String {
     let mut name = ESCAPED_DIRECTORY.to_owned();
     let mut segment_start = name.len();
     for byte in key.bytes() {
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn key_that_names_a_directory_of_another_is_escaped() {
+    fn key_that_is_parent_directory_of_another_is_escaped() {
         let keys = ["a/b", "a.txt", "a", "a/b/c", "d", "d/", "a/b/c"].map(str::to_owned);
         let names = MemberNames::new(&keys);
         assert_eq!(

@@ -21,7 +21,7 @@ pub(super) async fn remove(
     let node_id = node.0;
     let map = metadata.refresh_map().await?;
     if !map.nodes.contains_key(&node)
-        && let Some(dir) = session.local_dir()
+        && let Some(dir) = session.local_cluster_dir()
         && remove_node(dir, node_id)?
     {
         outln!(
@@ -39,7 +39,7 @@ pub(super) async fn remove(
     let disk_ids = node_actions::close(metadata, node).await?;
     wait_for_no_misplaced_shards(session, metadata, node, &disk_ids, should_wait).await?;
     session.print(node_actions::remove_closed(metadata, node).await?);
-    if let Some(dir) = session.local_dir() {
+    if let Some(dir) = session.local_cluster_dir() {
         remove_node(dir, node_id)?;
         outln!(
             session,

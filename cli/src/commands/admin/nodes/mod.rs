@@ -15,9 +15,9 @@ use tenfour_daemon::local::layout::add_nodes;
 use tenfour_metadata_client::Metadata;
 use tenfour_placement::ClusterMap;
 use tenfour_report::node_actions::{
-    self, describe_nodes, is_leaving, node_disks, node_state, pending_slots,
+    self, describe_nodes, is_leaving, node_disks, node_state, pending_slot_move_count,
 };
-use tenfour_report::rebalancing::{self, pending_nodes};
+use tenfour_report::rebalancing::{self, nodes_awaiting_admission};
 use tenfour_types::{NodeId, Scaled};
 use tokio::time::{Instant, sleep};
 
@@ -178,7 +178,7 @@ async fn add(
     count: Option<u32>,
     skip_admission: bool,
 ) -> Result<()> {
-    let is_managed_by_up = session.local_dir().is_some();
+    let is_managed_by_up = session.local_cluster_dir().is_some();
     if !is_managed_by_up && (count.is_some() || skip_admission) {
         bail!(
             "--count and --hold apply only to a cluster run by `tenfour up`; otherwise start \
@@ -187,7 +187,7 @@ async fn add(
     }
     let nodes: Vec<NodeId> = match (nodes.is_empty(), is_managed_by_up) {
         (false, _) => nodes.into_iter().map(NodeId).collect(),
-        (true, _) => match pending_nodes(&*metadata.refresh_map().await?) {
+        (true, _) => match nodes_awaiting_admission(&*metadata.refresh_map().await?) {
             waiting_nodes
                 if !is_managed_by_up
                     || (!waiting_nodes.is_empty() && count.is_none() && !skip_admission) =>
@@ -219,7 +219,7 @@ async fn add(
 /// Asks `tenfour up` to start more nodes, and waits until they have registered.
 async fn start_nodes(metadata: &Metadata, session: &Session, count: u32) -> Result<Vec<NodeId>> {
     let dir = session
-        .local_dir()
+        .local_cluster_dir()
         .context("only `tenfour up` can start nodes")?;
     let nodes: Vec<NodeId> = add_nodes(dir, count)?.into_iter().map(NodeId).collect();
     let deadline = Instant::now() + READY_TIMEOUT.scaled();
@@ -251,8 +251,8 @@ async fn replace(
     node_state(&*metadata.refresh_map().await?, old_node)?;
     let new_node = match new_node_id {
         Some(node_id) => NodeId(node_id),
-        None if session.local_dir().is_some() => {
-            match pending_nodes(&*metadata.refresh_map().await?).first() {
+        None if session.local_cluster_dir().is_some() => {
+            match nodes_awaiting_admission(&*metadata.refresh_map().await?).first() {
                 Some(waiting_node) => *waiting_node,
                 None => start_nodes(metadata, session, 1)
                     .await?
@@ -273,7 +273,7 @@ async fn replace(
 /// Waits until no placement group slot references a disk of the node. Fails if the node is not
 /// draining, or if its drain is cancelled during the wait.
 async fn wait_until_empty(session: &Session, metadata: &Metadata, node: NodeId) -> Result<()> {
-    wait_for_slots(session, metadata, |map| {
+    wait_for_slot_moves(session, metadata, |map| {
         let slot_count = map.count_slots_referencing(&node_disks(map, node));
         if slot_count > 0 && !is_leaving(map, node) {
             bail!(
@@ -291,15 +291,15 @@ async fn wait_until_empty(session: &Session, metadata: &Metadata, node: NodeId) 
 
 /// Waits until no placement group slots are moving or due to move.
 async fn wait_until_balanced(session: &Session, metadata: &Metadata) -> Result<()> {
-    wait_for_slots(session, metadata, |map| {
-        Ok(map.slots_moving() + pending_slots(map))
+    wait_for_slot_moves(session, metadata, |map| {
+        Ok(map.moving_slot_count() + pending_slot_move_count(map))
     })
     .await?;
     outln!(session, "rebalancing is complete");
     Ok(())
 }
 
-async fn wait_for_slots(
+async fn wait_for_slot_moves(
     session: &Session,
     metadata: &Metadata,
     count_remaining: impl Fn(&ClusterMap) -> Result<usize>,
@@ -319,7 +319,7 @@ async fn wait_for_slots(
                 );
                 last_reported_count = remaining_slot_count;
             }
-            if map.slots_moving() == 0
+            if map.moving_slot_count() == 0
                 && rebalancing::fetch_rates(metadata).await?.limits.slots == Some(0)
             {
                 bail!(

@@ -6,7 +6,7 @@ use crate::commands::session::Session;
 use anyhow::{Result, anyhow, bail};
 use serde_json::json;
 use std::time::SystemTime;
-use tenfour_metadata_client::backup::{Backup, Chain, Chains};
+use tenfour_metadata_client::backup::{Backup, Chain, SmallestChains};
 use tenfour_node::offline_recovery::FoundBackup;
 use tenfour_ops::dates::{iso_date, parse_iso_date};
 use tenfour_report::units::{ByteSize, Period, format_age_since};
@@ -22,7 +22,7 @@ pub(super) struct BackupFilter {
 
 /// Parses a timestamp such as 2026-12-24T09:30:00Z, or an age such as 90min, into milliseconds
 /// since the Unix epoch.
-pub(super) fn parse_time(text: &str) -> Result<u64> {
+pub(super) fn parse_timestamp_or_age_ms(text: &str) -> Result<u64> {
     if let Some(timestamp_ms) = parse_iso_date(text) {
         return Ok(timestamp_ms);
     }
@@ -44,7 +44,7 @@ fn complete_backups(backups: &[FoundBackup]) -> impl Iterator<Item = &Backup> {
 
 /// Prints the backups as a table.
 pub(super) fn print_backups(session: &Session, backups: &[FoundBackup]) {
-    let chains = Chains::new(complete_backups(backups));
+    let chains = SmallestChains::new(complete_backups(backups));
     let format_row = |entry: &FoundBackup| match &entry.backup {
         Ok(backup) => vec![
             entry.number.to_string(),
@@ -91,8 +91,8 @@ pub(super) fn print_backups(session: &Session, backups: &[FoundBackup]) {
 /// Selects the newest restorable backup that matches the filter, and returns its chain: the backup
 /// and those that it depends on. Reports through `notify` why any newer backups cannot be used.
 ///
-/// If a cluster is bootstrapped again on disks that hold old backups, its backup numbers restart at
-/// 1. Numbers and timestamps may then disagree on which backup is the newest; in that case the
+/// If a cluster is bootstrapped again on disks that hold old backups, its backup numbers restart
+/// at 1. Numbers and timestamps may then disagree on which backup is the newest; in that case the
 /// function fails, and the operator must choose.
 pub(super) fn choose_backup(
     backups: &[FoundBackup],
@@ -107,7 +107,7 @@ pub(super) fn choose_backup(
                 .before_ms
                 .is_none_or(|before_ms| backup.catalogue.created_ms <= before_ms)
     };
-    let chains = Chains::new(complete_backups(backups));
+    let chains = SmallestChains::new(complete_backups(backups));
     let restorable_backups = complete_backups(backups).filter(|backup| {
         matches_filter(backup) && chains.chain_to(backup.catalogue.number).is_ok()
     });
@@ -119,7 +119,7 @@ pub(super) fn choose_backup(
     // incremental backup that was taken later. Within one `series` (backups that may build on each
     // other; 0 means none), the newest is therefore the one with the highest applied Raft log
     // indexes.
-    let log_position = |backup: &Backup| {
+    let recency_key = |backup: &Backup| {
         let applied_indexes = backup
             .catalogue
             .snapshots
@@ -134,7 +134,7 @@ pub(super) fn choose_backup(
             .iter()
             .filter(|backup| is_same_series(highest_numbered_backup, backup));
         same_series_backups
-            .max_by_key(|backup| log_position(backup))
+            .max_by_key(|backup| recency_key(backup))
             .or(Some(highest_numbered_backup))
     });
     for FoundBackup { number, backup } in backups {
@@ -358,11 +358,17 @@ mod tests {
 
     #[test]
     fn times_parse_as_timestamps_or_ages() {
-        assert_eq!(parse_time("1970-01-02T00:00:00Z").unwrap(), 86_400_000);
-        let (now_ms, hour_ago_ms) = (parse_time("0").unwrap(), parse_time("1h").unwrap());
+        assert_eq!(
+            parse_timestamp_or_age_ms("1970-01-02T00:00:00Z").unwrap(),
+            86_400_000
+        );
+        let (now_ms, hour_ago_ms) = (
+            parse_timestamp_or_age_ms("0").unwrap(),
+            parse_timestamp_or_age_ms("1h").unwrap(),
+        );
         assert!((3_599_000..=3_601_000).contains(&(now_ms - hour_ago_ms)));
         assert!(
-            parse_time("yesterday")
+            parse_timestamp_or_age_ms("yesterday")
                 .unwrap_err()
                 .to_string()
                 .contains("2026-12-24")

@@ -10,7 +10,7 @@ use tenfour_types::HostPort;
 
 /// The source of the restored metadata.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum SourceKind {
+pub(super) enum RestoreSourceKind {
     Backup,
     /// The directory of this host's replica (`--from-replica`).
     Replica,
@@ -23,7 +23,7 @@ pub(super) async fn responding_replicas(
     cluster_config: &ClusterSection,
     peers: &BTreeMap<u64, HostPort>,
     own_address: Option<&HostPort>,
-    source: SourceKind,
+    source: RestoreSourceKind,
 ) -> Result<Vec<ReplicaStatus>> {
     let addresses: BTreeSet<&HostPort> = peers.values().chain(&cluster_config.metadata).collect();
     let addresses: Vec<HostPort> = addresses.into_iter().cloned().collect();
@@ -33,15 +33,15 @@ pub(super) async fn responding_replicas(
         addresses,
     );
     match query_running_replicas(&config).await {
-        Some(status) => check_status(status, own_address, source),
+        Some(status) => check_restore_is_needed(status, own_address, source),
         None => Ok(Vec::new()),
     }
 }
 
-fn check_status(
+fn check_restore_is_needed(
     status: MetadataStatus,
     own_address: Option<&HostPort>,
-    source: SourceKind,
+    source: RestoreSourceKind,
 ) -> Result<Vec<ReplicaStatus>> {
     if status
         .replicas
@@ -82,20 +82,20 @@ fn check_status(
     let replica_ids = replica_ids.join(" and ");
     match source {
         _ if members.is_empty() => {}
-        SourceKind::Backup if has_majority_with_extra_voters(0) => bail!(
+        RestoreSourceKind::Backup if has_majority_with_extra_voters(0) => bail!(
             "replicas {replica_ids} are responding and form a majority, so nothing is lost. Start \
              this replica with an empty directory and `replace_lost = true` to rejoin them"
         ),
-        SourceKind::Replica if has_majority_with_extra_voters(1) => bail!(
+        RestoreSourceKind::Replica if has_majority_with_extra_voters(1) => bail!(
             "replica {replica_ids} is responding and forms a majority with this one, so nothing is \
              lost. Start this replica unchanged, without restoring"
         ),
-        SourceKind::Backup => bail!(
+        RestoreSourceKind::Backup => bail!(
             "replica {replica_ids} is responding, and is newer than any backup. Restore from it by \
              running `tenfour admin restore-metadata --from-replica FOLDER` on its host. To \
              restore a backup anyway, stop it first"
         ),
-        SourceKind::Replica => {}
+        RestoreSourceKind::Replica => {}
     }
     Ok(members.into_values().collect())
 }
@@ -128,13 +128,13 @@ mod tests {
     use super::*;
     use tenfour_types::MetaGroupId;
 
-    /// Runs `check_status` with the replicas in `responding_ids` responding, in a group of
+    /// Runs `check_restore_is_needed` with the replicas in `responding_ids` responding, in a group of
     /// `voter_count` voters.
     fn check_with_responding(
         responding_ids: &[u64],
         voter_count: u64,
         own_replica: u64,
-        source: SourceKind,
+        source: RestoreSourceKind,
     ) -> Result<usize, String> {
         let address_of = |replica: u64| HostPort::from(([127, 0, 0, 1], replica as u16));
         let group_status = |voter_count: u64| GroupStatus {
@@ -165,41 +165,45 @@ mod tests {
             replicas: replicas.collect(),
             unreachable: Vec::new(),
         };
-        check_status(status, Some(&address_of(own_replica)), source)
+        check_restore_is_needed(status, Some(&address_of(own_replica)), source)
             .map(|responding_replicas| responding_replicas.len())
             .map_err(|error| error.to_string())
     }
 
     #[test]
     fn restore_is_rejected_while_a_majority_survives() {
-        assert_eq!(check_with_responding(&[], 3, 1, SourceKind::Backup), Ok(0));
+        assert_eq!(
+            check_with_responding(&[], 3, 1, RestoreSourceKind::Backup),
+            Ok(0)
+        );
         assert!(
-            check_with_responding(&[2, 3], 3, 1, SourceKind::Backup)
+            check_with_responding(&[2, 3], 3, 1, RestoreSourceKind::Backup)
                 .unwrap_err()
                 .contains("form a majority")
         );
         assert!(
-            check_with_responding(&[2], 3, 1, SourceKind::Backup)
+            check_with_responding(&[2], 3, 1, RestoreSourceKind::Backup)
                 .unwrap_err()
                 .contains("--from-replica")
         );
-        let learner_error = check_with_responding(&[2, 4], 3, 1, SourceKind::Backup).unwrap_err();
+        let learner_error =
+            check_with_responding(&[2, 4], 3, 1, RestoreSourceKind::Backup).unwrap_err();
         assert!(
             learner_error.contains("--from-replica"),
             "a non-voter does not count towards a majority: {learner_error}"
         );
         assert!(
-            check_with_responding(&[2], 3, 1, SourceKind::Replica)
+            check_with_responding(&[2], 3, 1, RestoreSourceKind::Replica)
                 .unwrap_err()
                 .contains("Start this replica unchanged")
         );
         assert!(
-            check_with_responding(&[1], 3, 1, SourceKind::Replica)
+            check_with_responding(&[1], 3, 1, RestoreSourceKind::Replica)
                 .unwrap_err()
                 .contains("stop it first")
         );
         assert_eq!(
-            check_with_responding(&[2], 5, 1, SourceKind::Replica),
+            check_with_responding(&[2], 5, 1, RestoreSourceKind::Replica),
             Ok(1)
         );
     }

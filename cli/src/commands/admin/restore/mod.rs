@@ -13,8 +13,8 @@ mod report;
 
 use crate::commands::session::{Session, noteln, outln};
 use anyhow::{Context, Result, anyhow, bail};
-use choice::{BackupFilter, choose_backup, parse_time, print_backups};
-use live_replicas::SourceKind;
+use choice::{BackupFilter, choose_backup, parse_timestamp_or_age_ms, print_backups};
+use live_replicas::RestoreSourceKind;
 use report::{MismatchLog, print_comparison, print_key_status};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -77,7 +77,7 @@ pub struct RestoreArguments {
     backup: Option<u64>,
     /// Restore the newest backup taken at or before this time: a timestamp such as
     /// 2026-12-24T09:30:00Z, or an age such as 90min.
-    #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with = "backup")]
+    #[arg(long, value_name = "TIME", value_parser = parse_timestamp_or_age_ms, conflicts_with = "backup")]
     before: Option<u64>,
     /// Restore from the directory of the last surviving replica instead of a backup. Use this only
     /// if the other replicas are permanently lost.
@@ -110,7 +110,7 @@ enum DiskSource {
 /// The inputs and destinations of a restore.
 struct RestoreJob {
     session: Session,
-    section: ClusterSection,
+    cluster_config: ClusterSection,
     /// Replicas that this command builds.
     replicas: BTreeMap<u64, ReplicaLocation>,
     /// Replicas that this command does not build. They start empty and join the restored Raft
@@ -119,7 +119,7 @@ struct RestoreJob {
     disk_source: DiskSource,
     /// File that lists the stripes for which the restored metadata does not match the shards on the
     /// disks.
-    report_path: PathBuf,
+    mismatch_log_path: PathBuf,
     /// The master keys of this machine's gateways.
     master_keys: Option<MasterKeys>,
     /// Instructions to print after the restore.
@@ -129,7 +129,7 @@ struct RestoreJob {
 
 /// Runs `tenfour admin restore-metadata`.
 pub async fn run(session: &Session, arguments: RestoreArguments) -> Result<()> {
-    let job = match session.local_dir() {
+    let job = match session.local_cluster_dir() {
         Some(dir) => plan::for_local_cluster(session, &arguments, dir)?,
         None => {
             let path = arguments
@@ -152,7 +152,7 @@ impl RestoreJob {
         };
         if !arguments.list
             && let Some(staged_restore) = find_interrupted(&self.replicas)?.filter(may_resume)
-            && !self.is_superseded(&staged_restore)?
+            && !self.has_newer_backup(&staged_restore)?
         {
             outln!(
                 self.session,
@@ -186,7 +186,7 @@ impl RestoreJob {
             |text| self.session.notice(text),
         )?;
         if !arguments.replace {
-            self.check_destinations_empty()?;
+            self.check_destinations_have_no_metadata()?;
         }
         let catalogue = &chain.newest().catalogue;
         let open_snapshot: &mut dyn FnMut(u64, &GroupSnapshot) -> _ =
@@ -198,7 +198,7 @@ impl RestoreJob {
             open_snapshot,
         };
         let build_result = self
-            .build_replicas(restore_source, &self.joining_replicas, Some(&disks))
+            .stage_replicas(restore_source, &self.joining_replicas, Some(&disks))
             .map_err(|error| match error.downcast_ref() {
                 Some(RestoreError::Backup { .. }) => error.context(
                     "the selected backup, or one that it depends on, is damaged. Nothing was changed; choose an earlier one with \
@@ -223,8 +223,8 @@ impl RestoreJob {
 
     /// Returns whether a backup was taken after an interrupted restore built its replicas. If so,
     /// the cluster has run since then, and those replicas are stale.
-    fn is_superseded(&self, interrupted_restore: &StagedRestore) -> Result<bool> {
-        let completed_ms = interrupted_restore.completed_at_ms()?;
+    fn has_newer_backup(&self, interrupted_restore: &StagedRestore) -> Result<bool> {
+        let replicas_built_at_ms = interrupted_restore.completed_at_ms()?;
         // If the disks cannot be read, assume that there is no newer backup, so that the caller
         // resumes the interrupted restore.
         let Ok(Some(disks)) = self.open_disks() else {
@@ -234,7 +234,7 @@ impl RestoreJob {
         let mut complete_backups = backups
             .iter()
             .filter_map(|entry| entry.backup.as_ref().ok());
-        Ok(complete_backups.any(|backup| backup.catalogue.created_ms > completed_ms))
+        Ok(complete_backups.any(|backup| backup.catalogue.created_ms > replicas_built_at_ms))
     }
 
     fn run_from_replica(&self, dir: &Path, is_confirmed: bool) -> Result<()> {
@@ -247,12 +247,12 @@ impl RestoreJob {
                 dir.display()
             );
         }
-        let survivor = Survivor::open(dir, self.section.cluster_id()?).context(
+        let survivor = Survivor::open(dir, self.cluster_config.cluster_id()?).context(
             "failed to open the replica's store; the replica must be stopped (`systemctl stop \
              tenfour@meta`)",
         )?;
         let joining_replicas = self.replicas_to_rejoin(&survivor)?;
-        let (disks, backups_known_to_survivor) = (self.open_disks()?, survivor.backups()?);
+        let (disks, survivor_backup_history) = (self.open_disks()?, survivor.backups()?);
         let backups = disks
             .as_ref()
             .map(|disks| disks.list_backups())
@@ -262,7 +262,7 @@ impl RestoreJob {
             .filter_map(|entry| Some(&entry.backup.as_ref().ok()?.catalogue));
         if let Some(newer_backup) = catalogues
             .max_by_key(|catalogue| catalogue.number)
-            .filter(|catalogue| catalogue.number > backups_known_to_survivor.last_started)
+            .filter(|catalogue| catalogue.number > survivor_backup_history.last_started)
         {
             bail!(
                 "this replica was lagging: backup {}, taken {} ago, is newer than its state. Omit --from-replica \
@@ -273,7 +273,7 @@ impl RestoreJob {
         }
         let restore_source = RestoreSource::Replica(&survivor);
         let (staged_restore, comparison, mismatch_log_path) =
-            self.build_replicas(restore_source, &joining_replicas, disks.as_ref())?;
+            self.stage_replicas(restore_source, &joining_replicas, disks.as_ref())?;
         drop(survivor);
         self.install_replicas(staged_restore, true)?;
         outln!(
@@ -281,7 +281,7 @@ impl RestoreJob {
             "restored the metadata from the replica in {}",
             dir.display()
         );
-        if let Some(backup) = backups_known_to_survivor.newest() {
+        if let Some(backup) = survivor_backup_history.newest() {
             outln!(
                 self.session,
                 "the newest backup known to the replica was taken {} ago",
@@ -306,10 +306,10 @@ impl RestoreJob {
         }
         let mut other_members = survivor.other_members()?;
         let probe_future = live_replicas::responding_replicas(
-            &self.section,
+            &self.cluster_config,
             &other_members,
             None,
-            SourceKind::Replica,
+            RestoreSourceKind::Replica,
         );
         live_replicas::reject_if_behind(survivor, &Handle::current().block_on(probe_future)?)?;
         let is_being_restored = |id: &u64, address: &HostPort| {
@@ -326,14 +326,14 @@ impl RestoreJob {
     /// Builds the replicas' stores in staging directories, for `install_replicas` to move into
     /// place. Also returns the result of comparing the restored metadata with the disks, and the
     /// path of the mismatch log.
-    fn build_replicas(
+    fn stage_replicas(
         &self,
         restore_source: RestoreSource<'_>,
         joining_replicas: &BTreeMap<u64, HostPort>,
         disks: Option<&Arc<RecoveryDisks>>,
     ) -> Result<(StagedRestore, ComparisonTotals, PathBuf)> {
         let used_ids = disks.map(|disks| disks.used_ids()).unwrap_or_default();
-        let mut mismatch_log = MismatchLog::create(&self.report_path)?;
+        let mut mismatch_log = MismatchLog::create(&self.mismatch_log_path)?;
         let mut shards = disks.map(|disks| disks.shards());
         let restore_input = RestoreInput {
             source: restore_source,
@@ -349,7 +349,10 @@ impl RestoreJob {
     }
 
     fn open_disks(&self) -> Result<Option<Arc<RecoveryDisks>>> {
-        let (cluster, cluster_key) = (self.section.cluster_id()?, self.section.cluster_key()?);
+        let (cluster, cluster_key) = (
+            self.cluster_config.cluster_id()?,
+            self.cluster_config.cluster_key()?,
+        );
         let (disks, failures) = match &self.disk_source {
             DiskSource::Skipped => return Ok(None),
             DiskSource::Directories(dirs) => {
@@ -391,7 +394,7 @@ impl RestoreJob {
 
     /// Fails if a destination already holds metadata. This is checked before the replicas are
     /// built, which can take hours.
-    fn check_destinations_empty(&self) -> Result<()> {
+    fn check_destinations_have_no_metadata(&self) -> Result<()> {
         for ReplicaLocation { dir, .. } in self.replicas.values() {
             if !is_vacant(dir)? {
                 self.check_no_metadata_in(dir)?;
@@ -418,10 +421,10 @@ impl RestoreJob {
             if !replace {
                 self.check_no_metadata_in(dir)?;
             }
-            let unix_seconds = SystemTime::now()
+            let now_unix_seconds = SystemTime::now()
                 .duration_since(SystemTime::UNIX_EPOCH)?
                 .as_secs();
-            let new_path = staged_restore.move_aside(dir, unix_seconds)?;
+            let new_path = staged_restore.move_aside(dir, now_unix_seconds)?;
             outln!(
                 self.session,
                 "  moved the contents of {} to {}",

@@ -1,7 +1,7 @@
 //! Builds the `RestoreJob` for a single-machine cluster, or for a metadata host of a multi-host
 //! cluster.
 
-use super::live_replicas::{self, SourceKind};
+use super::live_replicas::{self, RestoreSourceKind};
 use super::{DiskSource, RestoreArguments, RestoreJob};
 use crate::commands::session::{Session, noteln, outln};
 use anyhow::{Context, Result, bail};
@@ -10,11 +10,11 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use tenfour_daemon::config::{self, ClusterSection, MetaFile, NodeFile, SharedConfig, read_table};
-use tenfour_daemon::connect::cluster_section_of;
+use tenfour_daemon::connect::read_local_cluster_section;
 use tenfour_daemon::local::keys::read_last_key_settings;
 use tenfour_daemon::local::lost_metadata::ensure_no_intact_majority;
 use tenfour_daemon::local::stopped::StoppedCluster;
-use tenfour_daemon::mounts::{require_declared_mounts, require_mounted};
+use tenfour_daemon::mounts::{require_declared_mounts_present, require_mounted};
 use tenfour_metadata::restore::ReplicaLocation;
 use tenfour_node::offline_recovery::{NodeAddress, discover};
 use tenfour_node::store::read_topology_in;
@@ -28,8 +28,8 @@ pub(super) fn for_local_cluster(
     arguments: &RestoreArguments,
     data_dir: &Path,
 ) -> Result<RestoreJob> {
-    let cluster_config = cluster_section_of(data_dir)?;
-    check_file_owner(&data_dir.join("cluster.toml"))?;
+    let cluster_config = read_local_cluster_section(data_dir)?;
+    check_running_as_owner(&data_dir.join("cluster.toml"))?;
     let stopped_cluster = StoppedCluster::lock(data_dir)?;
     let replicas = stopped_cluster
         .replicas()
@@ -49,7 +49,7 @@ pub(super) fn for_local_cluster(
     }
     Ok(RestoreJob {
         session: session.clone(),
-        section: cluster_config,
+        cluster_config,
         replicas,
         joining_replicas: BTreeMap::new(),
         disk_source: if arguments.skip_disks {
@@ -57,7 +57,7 @@ pub(super) fn for_local_cluster(
         } else {
             DiskSource::Directories(stopped_cluster.disk_dirs())
         },
-        report_path: data_dir.join("restored-metadata.txt"),
+        mismatch_log_path: data_dir.join("restored-metadata.txt"),
         master_keys: Some(
             read_last_key_settings(data_dir)
                 .and_then(|keys| keys.load_master_keys())
@@ -82,18 +82,18 @@ pub(super) async fn for_multi_host_cluster(
         config::read_process_config(config_path, arguments.host.as_deref())?;
     meta_config.cluster.add_known_replicas(config_path);
     meta_config.cluster.apply_to_process();
-    let parse_peer = |(id, address): (&String, &HostPort)| {
+    let parse_replica_entry = |(id, address): (&String, &HostPort)| {
         let id: u64 = id
             .parse()
             .with_context(|| format!("invalid replica id {id:?} in `peers`"))?;
         Ok((id, address.clone()))
     };
-    let configured_peers = meta_config
+    let configured_replicas = meta_config
         .peers
         .iter()
-        .map(parse_peer)
+        .map(parse_replica_entry)
         .collect::<Result<BTreeMap<u64, HostPort>>>()?;
-    let own_address = configured_peers
+    let own_address = configured_replicas
         .get(&meta_config.id)
         .cloned()
         .unwrap_or_else(|| meta_config.listen.clone());
@@ -103,7 +103,7 @@ pub(super) async fn for_multi_host_cluster(
     meta_config
         .cluster
         .metadata
-        .extend(configured_peers.values().cloned());
+        .extend(configured_replicas.values().cloned());
     if topology.is_none() && !arguments.skip_disks {
         noteln!(
             session,
@@ -113,17 +113,17 @@ pub(super) async fn for_multi_host_cluster(
     }
     // The topology stored on the nodes lists no replicas until the Raft membership first changes.
     // Until then, the addresses in the configuration file are correct.
-    let peers = topology
-        .map(current_replicas)
+    let replica_addresses = topology
+        .map(newest_replica_per_address)
         .filter(|replicas| !replicas.is_empty())
-        .unwrap_or(configured_peers);
+        .unwrap_or(configured_replicas);
     let mut job = RestoreJob {
         session: session.clone(),
-        section: meta_config.cluster,
+        cluster_config: meta_config.cluster,
         replicas: BTreeMap::new(),
         joining_replicas: BTreeMap::new(),
         disk_source,
-        report_path: "restored-metadata.txt".into(),
+        mismatch_log_path: "restored-metadata.txt".into(),
         master_keys: None,
         next_steps: String::new(),
         local_cluster_lock: None,
@@ -132,10 +132,10 @@ pub(super) async fn for_multi_host_cluster(
         return Ok(job);
     }
     if let Some(output_dir) = &arguments.output_dir {
-        require_declared_mounts(output_dir)?;
+        require_declared_mounts_present(output_dir)?;
         std::fs::create_dir_all(output_dir)
             .with_context(|| format!("failed to create {}", output_dir.display()))?;
-        let replica_list = format_replicas(&peers);
+        let replica_addresses_text = format_replicas(&replica_addresses);
         let to_location = |(id, address)| {
             (
                 id,
@@ -145,10 +145,10 @@ pub(super) async fn for_multi_host_cluster(
                 },
             )
         };
-        job.replicas = peers.into_iter().map(to_location).collect();
-        job.report_path = output_dir.join("restored-metadata.txt");
+        job.replicas = replica_addresses.into_iter().map(to_location).collect();
+        job.mismatch_log_path = output_dir.join("restored-metadata.txt");
         job.next_steps = format!(
-            "copy {}/replica-N to the machine of replica N ({replica_list}), as the `folder` in its \
+            "copy {}/replica-N to the machine of replica N ({replica_addresses_text}), as the `folder` in its \
              configuration, and start all replicas. Set `replace_lost = true` on each replica whose \
              configured id differs from N",
             output_dir.display()
@@ -161,16 +161,22 @@ pub(super) async fn for_multi_host_cluster(
              directories, to be copied to their machines"
         );
     }
-    check_file_owner(&meta_config.dir)?;
+    check_running_as_owner(&meta_config.dir)?;
     require_mounted(&meta_config.dir)?;
-    let source = if arguments.from_replica.is_some() {
-        SourceKind::Replica
+    let source_kind = if arguments.from_replica.is_some() {
+        RestoreSourceKind::Replica
     } else {
-        SourceKind::Backup
+        RestoreSourceKind::Backup
     };
-    live_replicas::responding_replicas(&job.section, &peers, Some(&own_address), source).await?;
-    job.report_path = meta_config.dir.with_file_name("restored-metadata.txt");
-    job.joining_replicas = peers
+    live_replicas::responding_replicas(
+        &job.cluster_config,
+        &replica_addresses,
+        Some(&own_address),
+        source_kind,
+    )
+    .await?;
+    job.mismatch_log_path = meta_config.dir.with_file_name("restored-metadata.txt");
+    job.joining_replicas = replica_addresses
         .into_iter()
         .filter(|(id, address)| *id != meta_config.id && *address != own_address)
         .collect();
@@ -237,7 +243,7 @@ async fn find_disks(
 
 /// Returns one replica id per address. A replica that is rejoining after losing its data is a
 /// member under both its old id and a new, higher id. Only the new id is returned.
-fn current_replicas(topology: Topology) -> BTreeMap<u64, HostPort> {
+fn newest_replica_per_address(topology: Topology) -> BTreeMap<u64, HostPort> {
     let id_by_address: BTreeMap<HostPort, u64> = topology
         .replicas
         .into_iter()
@@ -259,7 +265,7 @@ fn format_replicas(replicas: &BTreeMap<u64, HostPort>) -> String {
 
 /// Fails if `path` belongs to another user. Restored files are owned by the user who runs this
 /// command, and a metadata service that runs as another user could not open them.
-fn check_file_owner(path: &Path) -> Result<()> {
+fn check_running_as_owner(path: &Path) -> Result<()> {
     let existing_ancestor = path
         .ancestors()
         .find_map(|ancestor| Some((ancestor, ancestor.metadata().ok()?)));
@@ -290,15 +296,15 @@ fn seed_nodes(arguments: &RestoreArguments, config_path: &Path) -> Result<Vec<No
         };
         return arguments.nodes.iter().map(resolve_node).collect();
     }
-    let table = read_table(config_path)?;
-    if !SharedConfig::is_shared(&table) {
+    let config_table = read_table(config_path)?;
+    if !SharedConfig::is_shared(&config_table) {
         bail!(
             "{} lists no nodes; pass the address of at least one with --nodes ADDRESS:PORT,…, or, \
              if no node is running, their disk directories with --targets DIR,…",
             config_path.display()
         );
     }
-    let shared_config = SharedConfig::from_table(table)?;
+    let shared_config = SharedConfig::from_table(config_table)?;
     let mut node_addresses = Vec::new();
     for host in shared_config
         .hosts

@@ -21,8 +21,8 @@ impl MismatchLog {
     /// Creates the file at `path`. If that fails, for example because its directory belongs to
     /// another user, creates the file in the temporary directory.
     pub(super) fn create(path: &Path) -> Result<Self> {
-        let name = path.file_name().unwrap_or_default();
-        let candidate_paths = [path.to_owned(), std::env::temp_dir().join(name)];
+        let file_name = path.file_name().unwrap_or_default();
+        let candidate_paths = [path.to_owned(), std::env::temp_dir().join(file_name)];
         let mut last_error = None;
         for path in candidate_paths {
             match File::create(&path) {
@@ -57,12 +57,12 @@ impl MismatchLog {
     }
 }
 
-/// Prints how the shards on the disks differ from the restored metadata. `state_name` names the
+/// Prints how the shards on the disks differ from the restored metadata. `source_name` names the
 /// source of that metadata in the output, such as `the backup`.
 pub(super) fn print_comparison(
     session: &Session,
     comparison: &ComparisonTotals,
-    state_name: &str,
+    source_name: &str,
     mismatch_log_path: &Path,
 ) {
     let ComparisonTotals {
@@ -81,21 +81,25 @@ pub(super) fn print_comparison(
     if *moved_shards > 0 {
         outln!(
             session,
-            "{moved_shards} shards had moved to other disks since {state_name}; their new \
+            "{moved_shards} shards had moved to other disks since {source_name}; their new \
              locations were found"
         );
     }
     if *newer_count > 0 {
         outln!(
             session,
-            "{newer_count} stripes (at most {}) were written after {state_name}, and belong to no known \
+            "{newer_count} stripes (at most {}) were written after {source_name}, and belong to no known \
              object. They stay on the disks, and garbage collection is suspended, until you run \
              `tenfour admin collect resume`",
             ByteSize(*newer_bytes)
         );
     }
     if unreadable_count + newer_count > 0 {
-        outln!(session, "the ids of the affected stripes are in {}", mismatch_log_path.display());
+        outln!(
+            session,
+            "the ids of the affected stripes are in {}",
+            mismatch_log_path.display()
+        );
     }
 }
 

@@ -11,7 +11,7 @@ pub(super) const ALL_S3: &str = "s3:*";
 /// The actions that replace `s3:*` in an `Allow` statement. In tenfour, `s3:*` would also allow
 /// operations that MinIO does not have, such as setting public ACLs. The list uses wildcards so
 /// that policies with many statements stay within the size limit.
-pub(super) const ALL_MINIO_ACTIONS: [&str; 22] = [
+pub(super) const ALL_S3_REPLACEMENT: [&str; 22] = [
     "s3:AbortMultipartUpload",
     "s3:BypassGovernanceRetention",
     "s3:CreateBucket",
@@ -110,7 +110,7 @@ const INEFFECTIVE_ACTIONS: &[&str] = &[
 ];
 
 /// Pairs of a MinIO action and an additional tenfour action that it allows or denies.
-const ALSO_COVERS: &[(&str, &str)] = &[
+const IMPLIED_ACTIONS: &[(&str, &str)] = &[
     ("s3:DeleteObject", "s3:DeleteObjectVersion"),
     ("s3:DeleteObjectTagging", "s3:DeleteObjectVersionTagging"),
     ("s3:GetBucketPolicy", "s3:GetBucketAcl"),
@@ -121,7 +121,7 @@ const ALSO_COVERS: &[(&str, &str)] = &[
 ];
 
 /// Pairs of a MinIO action and a tenfour action that could bypass a `Deny` of the MinIO action.
-const ALSO_DENIES: &[(&str, &str)] = &[
+const ADDITIONAL_DENIED_ACTIONS: &[(&str, &str)] = &[
     ("s3:DeleteBucketCors", "s3:PutBucketCors"),
     ("s3:GetBucketPolicy", "s3:GetObjectAcl"),
     ("s3:GetBucketPolicy", "s3:GetObjectVersionAcl"),
@@ -143,7 +143,7 @@ pub(super) fn is_object_action(action: &str) -> bool {
 }
 
 /// Returns the MinIO actions that any of the patterns covers.
-pub(super) fn matching<'a>(patterns: impl IntoIterator<Item = &'a String>) -> Actions {
+pub(super) fn actions_matching<'a>(patterns: impl IntoIterator<Item = &'a String>) -> Actions {
     let mut actions = Actions::new();
     for pattern in patterns {
         actions.extend(all_minio_actions().filter(|action| matches(pattern, action)));
@@ -156,35 +156,37 @@ pub(super) fn matching<'a>(patterns: impl IntoIterator<Item = &'a String>) -> Ac
     actions
 }
 
-pub(super) fn all_except(actions: &Actions) -> Actions {
+pub(super) fn minio_actions_except(actions: &Actions) -> Actions {
     all_minio_actions()
         .filter(|action| !actions.contains(action))
         .collect()
 }
 
 /// Returns the tenfour actions for an `Allow` of these MinIO actions.
-pub(super) fn to_allow(minio_actions: &Actions) -> Actions {
+pub(super) fn translate_allowed(minio_actions: &Actions) -> Actions {
     let actions = minio_actions.iter().copied();
     actions
         .filter(|action| !INEFFECTIVE_ACTIONS.contains(action))
-        .chain(implied_by(minio_actions, ALSO_COVERS))
+        .chain(implied_by(minio_actions, IMPLIED_ACTIONS))
         .collect()
 }
 
 /// Returns the tenfour actions for a `Deny` of these MinIO actions.
-pub(super) fn to_deny(minio_actions: &Actions) -> Actions {
+pub(super) fn translate_denied(minio_actions: &Actions) -> Actions {
     let actions = minio_actions.iter().copied();
     actions
-        .chain(implied_by(minio_actions, ALSO_COVERS))
-        .chain(implied_by(minio_actions, ALSO_DENIES))
+        .chain(implied_by(minio_actions, IMPLIED_ACTIONS))
+        .chain(implied_by(minio_actions, ADDITIONAL_DENIED_ACTIONS))
         .collect()
 }
 
 fn implied_by(
     actions: &Actions,
-    table: &'static [(&'static str, &'static str)],
+    implications: &'static [(&'static str, &'static str)],
 ) -> impl Iterator<Item = &'static str> {
-    let rows = table.iter().filter(|(action, _)| actions.contains(action));
+    let rows = implications
+        .iter()
+        .filter(|(action, _)| actions.contains(action));
     rows.map(|(_, implied_action)| *implied_action)
 }
 
@@ -193,14 +195,14 @@ pub(super) fn matches(pattern: &str, name: &str) -> bool {
     // Element N says whether the pattern so far matches the first N bytes of the name.
     let mut prefix_matches = vec![false; name.len() + 1];
     prefix_matches[0] = true;
-    for symbol in pattern.bytes() {
-        if symbol == b'*' {
+    for pattern_byte in pattern.bytes() {
+        if pattern_byte == b'*' {
             let shortest_match = prefix_matches.iter().position(|is_match| *is_match);
             prefix_matches[shortest_match.unwrap_or(name.len() + 1)..].fill(true);
         } else {
             for (index, byte) in name.bytes().enumerate().rev() {
                 prefix_matches[index + 1] =
-                    prefix_matches[index] && (symbol == b'?' || symbol == byte);
+                    prefix_matches[index] && (pattern_byte == b'?' || pattern_byte == byte);
             }
             prefix_matches[0] = false;
         }
@@ -213,9 +215,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replacement_of_the_wildcard_covers_every_minio_action() {
-        let patterns = ALL_MINIO_ACTIONS.map(str::to_owned);
-        assert_eq!(to_allow(&all_except(&matching(&patterns))), Actions::new());
+    fn s3_wildcard_replacement_covers_every_minio_action() {
+        let patterns = ALL_S3_REPLACEMENT.map(str::to_owned);
+        assert_eq!(
+            translate_allowed(&minio_actions_except(&actions_matching(&patterns))),
+            Actions::new()
+        );
     }
 
     #[test]

@@ -29,10 +29,10 @@ pub(super) struct Export {
     pub groups: BTreeMap<String, Group>,
     /// By access key.
     pub service_accounts: BTreeMap<String, ServiceAccount>,
-    pub user_mappings: BTreeMap<String, Mapping>,
-    pub group_mappings: BTreeMap<String, Mapping>,
+    pub user_mappings: BTreeMap<String, PolicyMapping>,
+    pub group_mappings: BTreeMap<String, PolicyMapping>,
     /// The policies of LDAP and OpenID users and groups.
-    pub external_mappings: BTreeMap<String, Mapping>,
+    pub external_mappings: BTreeMap<String, PolicyMapping>,
     pub unknown_files: Vec<String>,
 }
 
@@ -74,12 +74,12 @@ pub(super) enum Status {
 }
 
 #[derive(Deserialize)]
-pub(super) struct Mapping {
+pub(super) struct PolicyMapping {
     /// Policy names, separated by commas.
     pub policy: String,
 }
 
-impl Mapping {
+impl PolicyMapping {
     pub fn policies(&self) -> impl Iterator<Item = &str> {
         let names = self.policy.split(',').map(str::trim);
         names.filter(|name| !name.is_empty())
@@ -182,7 +182,7 @@ fn read_with_budget(reader: impl Read, budget_bytes: &mut u64) -> Result<Vec<u8>
 
 /// Returns whether the file is one of the export's JSON files. Excludes the `._NAME` files that
 /// macOS adds to archives.
-fn is_asset(file_name: &str) -> bool {
+fn is_export_file(file_name: &str) -> bool {
     file_name.ends_with(".json") && !file_name.starts_with('.')
 }
 
@@ -195,7 +195,7 @@ fn unzip(bytes: &[u8]) -> Result<Files> {
         // A repacked archive may use different directories, or backslashes as separators.
         let path = String::from_utf8_lossy(header.file_path().as_ref()).into_owned();
         let name = path.rsplit(['/', '\\']).next().unwrap_or_default();
-        if !is_asset(name) {
+        if !is_export_file(name) {
             continue;
         }
         let entry = archive.get_entry(header.wayfinder())?;
@@ -203,7 +203,9 @@ fn unzip(bytes: &[u8]) -> Result<Files> {
             CompressionMethod::STORE => Box::new(entry.data()),
             CompressionMethod::DEFLATE => Box::new(DeflateDecoder::new(entry.data())),
             _ => {
-                bail!("{name:?} uses a compression method other than Deflate; unpack the archive, and pass the directory")
+                bail!(
+                    "{name:?} uses a compression method other than Deflate; unpack the archive, and pass the directory"
+                )
             }
         };
         let contents = read_with_budget(entry.verifying_reader(decoder), &mut budget_bytes)
@@ -226,7 +228,7 @@ fn read_dir(dir: &Path) -> Result<Files> {
     })? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        if is_asset(&name) {
+        if is_export_file(&name) {
             let contents = read_with_budget(File::open(entry.path())?, &mut budget_bytes)?;
             files.insert(name, contents);
         }
@@ -245,7 +247,7 @@ mod tests {
     /// Builds an archive that contains `files`, plus an empty version of each required file except
     /// `users.json`. The paths of the empty files start with `prefix`.
     fn build_archive(prefix: &str, files: &[(&str, &str)]) -> Vec<u8> {
-        let empty_paths = [
+        let empty_file_paths = [
             "policies",
             "groups",
             "svcaccts",
@@ -253,7 +255,7 @@ mod tests {
             "group_mappings",
         ]
         .map(|name| format!("{prefix}{name}.json"));
-        let empty_files = empty_paths.iter().map(|path| (path.as_str(), "null"));
+        let empty_files = empty_file_paths.iter().map(|path| (path.as_str(), "null"));
         let mut bytes = Vec::new();
         let mut archive = ZipArchiveWriter::new(&mut bytes);
         for (path, text) in empty_files.chain(files.iter().copied()) {

@@ -11,7 +11,7 @@ mod tests;
 use crate::commands::session::{Session, outln};
 use anyhow::{Context, Result, bail, ensure};
 use export::Export;
-use plan::{Item, Kind, Outcome, Plan};
+use plan::{EntryKind, Item, Outcome, Plan};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -56,7 +56,7 @@ pub async fn run(session: &Session, arguments: IamArguments) -> Result<()> {
         );
     }
     let metadata = session.metadata().await?;
-    let mut created_items = BTreeSet::new();
+    let mut created_in_any_attempt = BTreeSet::new();
     for _ in 0..ATTEMPTS_MAX {
         let config = metadata.refresh_config().await?;
         let Plan { mut items, steps } =
@@ -64,13 +64,13 @@ pub async fn run(session: &Session, arguments: IamArguments) -> Result<()> {
         for item in &mut items {
             let id = (item.kind, item.name.clone());
             if item.outcome == Outcome::Created {
-                created_items.insert(id);
-            } else if item.outcome == Outcome::Unchanged && created_items.contains(&id) {
+                created_in_any_attempt.insert(id);
+            } else if item.outcome == Outcome::Unchanged && created_in_any_attempt.contains(&id) {
                 item.outcome = Outcome::Created;
             }
         }
         let revision = config.identities.revision;
-        if arguments.dry_run || commit(session, &metadata, revision, steps).await? {
+        if arguments.dry_run || try_commit_steps(session, &metadata, revision, steps).await? {
             return print_report(session, items, arguments.dry_run);
         }
     }
@@ -83,18 +83,20 @@ fn merge_into_batches(steps: Vec<IdentityChange>) -> Vec<IdentityChange> {
     let mut batches = Vec::new();
     let mut steps = steps.into_iter().peekable();
     while steps.peek().is_some() {
-        let (mut documents, mut put_users, mut bytes) = (BTreeMap::new(), Vec::new(), 0);
-        while let Some(step) = steps.next_if(|_| bytes < BATCH_BYTES) {
+        let (mut documents, mut put_users, mut batch_bytes) = (BTreeMap::new(), Vec::new(), 0);
+        while let Some(step) = steps.next_if(|_| batch_bytes < BATCH_BYTES) {
             for (key, text) in step.documents {
-                bytes += text.as_ref().map_or(0, String::len);
-                bytes -= documents
+                batch_bytes += text.as_ref().map_or(0, String::len);
+                batch_bytes -= documents
                     .insert(key, text)
                     .flatten()
                     .map_or(0, |old| old.len());
             }
-            for key in step.put_users {
-                bytes += key.access_key.len() + key.secret_key.len() + key.display_name.len();
-                put_users.push(key);
+            for access_key_record in step.put_users {
+                batch_bytes += access_key_record.access_key.len()
+                    + access_key_record.secret_key.len()
+                    + access_key_record.display_name.len();
+                put_users.push(access_key_record);
             }
         }
         batches.push(IdentityChange {
@@ -109,7 +111,7 @@ fn merge_into_batches(steps: Vec<IdentityChange>) -> Vec<IdentityChange> {
 /// Commits the steps in batches. `revision` is the revision of the cluster's identities from which
 /// they were planned. Returns false if a concurrent change interrupts the import; batches that were
 /// already committed remain.
-async fn commit(
+async fn try_commit_steps(
     session: &Session,
     metadata: &Metadata,
     revision: u64,
@@ -120,11 +122,11 @@ async fn commit(
     for (index, batch) in batches.into_iter().enumerate() {
         session.progress(|| format!("importing: {} %", 100 * index / batch_count));
         let change = IdentityChange {
-            revision: revision + index as u64,
+            expected_revision: revision + index as u64,
             ..batch
         };
-        let reply = metadata.cluster_command(ClusterCommand::ChangeIdentities { change });
-        match reply
+        let reply_future = metadata.cluster_command(ClusterCommand::ChangeIdentities { change });
+        match reply_future
             .await
             .context("the import is incomplete; run it again")?
         {
@@ -142,16 +144,16 @@ async fn commit(
 
 fn print_report(session: &Session, mut items: Vec<Item>, is_dry_run: bool) -> Result<()> {
     items.sort_by(|left, right| (left.kind, &left.name).cmp(&(right.kind, &right.name)));
-    let count = |kind: Option<Kind>, outcome: Outcome| {
+    let count_items = |kind: Option<EntryKind>, outcome: Outcome| {
         let items_of_kind = items
             .iter()
             .filter(|item| kind.is_none_or(|kind| item.kind == kind));
         items_of_kind.filter(|item| item.outcome == outcome).count()
     };
     let outcomes = [Outcome::Created, Outcome::Unchanged, Outcome::Skipped];
-    let kinds: BTreeSet<Kind> = items.iter().map(|item| item.kind).collect();
-    let format_row = |kind: Kind| {
-        let counts = outcomes.map(|outcome| count(Some(kind), outcome).to_string());
+    let kinds: BTreeSet<EntryKind> = items.iter().map(|item| item.kind).collect();
+    let format_row = |kind: EntryKind| {
+        let counts = outcomes.map(|outcome| count_items(Some(kind), outcome).to_string());
         [kind_label(kind).to_owned()]
             .into_iter()
             .chain(counts)
@@ -161,16 +163,16 @@ fn print_report(session: &Session, mut items: Vec<Item>, is_dry_run: bool) -> Re
     let rows: Vec<Vec<String>> = kinds.into_iter().map(format_row).collect();
     session.table(&["kind", created_title, "unchanged", "skipped"], &rows);
     for (title, is_skipped) in [("Differences from MinIO:", false), ("Skipped:", true)] {
-        let mut noted_items = items
+        let mut items_with_notes = items
             .iter()
             .filter(|item| {
                 (item.outcome == Outcome::Skipped) == is_skipped && !item.notes.is_empty()
             })
             .peekable();
-        if noted_items.peek().is_some() {
+        if items_with_notes.peek().is_some() {
             outln!(session, "\n{title}");
         }
-        for item in noted_items {
+        for item in items_with_notes {
             for note in &item.notes {
                 let line = format!("  {} {}: {note}", kind_label(item.kind), item.name);
                 session.print(escape_unprintable(&line));
@@ -180,7 +182,7 @@ fn print_report(session: &Session, mut items: Vec<Item>, is_dry_run: bool) -> Re
     if is_dry_run {
         session.print("\nDry run: nothing was changed.");
     }
-    let [created, unchanged, skipped] = outcomes.map(|outcome| count(None, outcome));
+    let [created, unchanged, skipped] = outcomes.map(|outcome| count_items(None, outcome));
     session.set_result(json!({
         "dry_run": is_dry_run, "created": created, "unchanged": unchanged, "skipped": skipped, "items": items,
     }));
@@ -190,13 +192,13 @@ fn print_report(session: &Session, mut items: Vec<Item>, is_dry_run: bool) -> Re
     Ok(())
 }
 
-fn kind_label(kind: Kind) -> &'static str {
+fn kind_label(kind: EntryKind) -> &'static str {
     match kind {
-        Kind::Policy => "policy",
-        Kind::Group => "group",
-        Kind::User => "user",
-        Kind::ServiceAccount => "service account",
-        Kind::Mapping => "mapping",
-        Kind::File => "file",
+        EntryKind::Policy => "policy",
+        EntryKind::Group => "group",
+        EntryKind::User => "user",
+        EntryKind::ServiceAccount => "service account",
+        EntryKind::Mapping => "mapping",
+        EntryKind::File => "file",
     }
 }

@@ -9,7 +9,7 @@
 //! The IAM documents are built directly, not through the IAM API, because MinIO users may exceed
 //! that API's quotas on keys, groups and policies.
 
-use super::export::{Export, Mapping, ServiceAccount, Status};
+use super::export::{Export, PolicyMapping, ServiceAccount, Status};
 use super::policy::{self, Translation};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use rand::distr::{Alphanumeric, SampleString};
@@ -22,10 +22,10 @@ use tenfour_access::directory::{
     Document, Entity, Group, ManagedPolicy, PolicySet, PolicyVersion, User, document_key,
     is_valid_user_name,
 };
-use tenfour_metadata_client::api::cluster::{IDENTITY_BYTES_MAX, IdentityChange};
+use tenfour_metadata_client::api::cluster::{IAM_DOCUMENT_BYTES_MAX, IdentityChange};
 use tenfour_metadata_client::api::{Config, User as AccessKey};
 use tenfour_ops::dates::iso_date;
-use tenfour_ops::requester::directory;
+use tenfour_ops::requester::iam_directory;
 use tenfour_types::limits::ACCESS_KEY_BYTES_MAX;
 
 /// The tag that stores the MinIO user name when the IAM user's name differs from it.
@@ -33,14 +33,14 @@ const USER_NAME_TAG: &str = "minio-user";
 /// MinIO's built-in policies for administrators, which every export contains.
 const ADMIN_POLICIES: [&str; 2] = ["consoleAdmin", "diagnostics"];
 /// Claims that only the service accounts of LDAP and OpenID users have.
-const EXTERNAL_CLAIMS: [&str; 4] = ["ldapUser", "roleArn", "sub", "iss"];
+const EXTERNAL_IDENTITY_CLAIMS: [&str; 4] = ["ldapUser", "roleArn", "sub", "iss"];
 const EXTERNAL_IDENTITY_REASON: &str = "not a built-in MinIO user or group; for LDAP and \
      OpenID identities, create a role with the same policies";
-const SECRET_KEY_BYTES: std::ops::RangeInclusive<usize> = 8..=1024;
+const SECRET_KEY_LEN_RANGE: std::ops::RangeInclusive<usize> = 8..=1024;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Kind {
+pub(super) enum EntryKind {
     Policy,
     Group,
     User,
@@ -60,7 +60,7 @@ pub(super) enum Outcome {
 /// The import result for one entry of the export.
 #[derive(Debug, Serialize)]
 pub(super) struct Item {
-    pub kind: Kind,
+    pub kind: EntryKind,
     /// The name in MinIO.
     pub name: String,
     pub outcome: Outcome,
@@ -83,14 +83,14 @@ pub(super) fn plan(export: &Export, root_user: Option<&str>, config: &Config, no
         export,
         root_user,
         config,
-        directory: directory(config),
+        directory: iam_directory(config),
         now_s,
         plan: Plan::default(),
-        step: IdentityChange::default(),
-        claimed_documents: BTreeSet::new(),
+        current_step: IdentityChange::default(),
+        reserved_document_keys: BTreeSet::new(),
         policy_arns: BTreeMap::new(),
-        group_names: BTreeMap::new(),
-        memberships: BTreeMap::new(),
+        iam_group_names: BTreeMap::new(),
+        groups_by_user: BTreeMap::new(),
     };
     planner.add_all();
     planner.plan
@@ -104,16 +104,16 @@ struct Planner<'a> {
     now_s: u64,
     plan: Plan,
     /// The changes for the current item.
-    step: IdentityChange,
+    current_step: IdentityChange,
     /// Document keys that earlier items have reserved.
-    claimed_documents: BTreeSet<String>,
+    reserved_document_keys: BTreeSet<String>,
     /// ARNs of the imported policies, by MinIO policy name and `UserNameSource`. A policy that
     /// refers to the user name may be imported once for each source.
     policy_arns: BTreeMap<(&'a str, UserNameSource), String>,
     /// Lowercase IAM names of the groups that were not skipped, by MinIO name.
-    group_names: BTreeMap<&'a str, String>,
+    iam_group_names: BTreeMap<&'a str, String>,
     /// The MinIO groups of each MinIO user.
-    memberships: BTreeMap<&'a str, BTreeSet<&'a str>>,
+    groups_by_user: BTreeMap<&'a str, BTreeSet<&'a str>>,
 }
 
 /// Where a translated policy reads the requester's MinIO user name from.
@@ -145,11 +145,11 @@ impl<'a> Planner<'a> {
             if !ADMIN_POLICIES.contains(&name.as_str())
                 || mappings.any(|mapping| mapping.policies().any(|mapped_name| mapped_name == name))
             {
-                self.record_item(Kind::Policy, name, |planner, notes| {
+                self.plan_entry(EntryKind::Policy, name, |planner, notes| {
                     let translation = UserNameSource::IamName.translate(policy)?;
                     notes.extend(translation.notes);
                     let iam_name = planner.reserve_iam_name::<ManagedPolicy>(name, notes);
-                    let arn = planner.put_policy(&iam_name, translation.text)?;
+                    let arn = planner.ensure_policy(&iam_name, translation.text)?;
                     planner
                         .policy_arns
                         .insert((name, UserNameSource::IamName), arn);
@@ -159,9 +159,9 @@ impl<'a> Planner<'a> {
         }
         for (name, group) in &export.groups {
             for member in group.members.iter().flatten() {
-                self.memberships.entry(member).or_default().insert(name);
+                self.groups_by_user.entry(member).or_default().insert(name);
             }
-            self.record_item(Kind::Group, name, |planner, notes| {
+            self.plan_entry(EntryKind::Group, name, |planner, notes| {
                 planner.add_group(name, notes)
             });
         }
@@ -170,21 +170,22 @@ impl<'a> Planner<'a> {
             let accounts = accounts_by_parent.entry(&account.parent).or_default();
             accounts.push((access_key, account));
         }
-        let mut add_accounts = |planner: &mut Self, name: &str, mut parent: Option<User>| {
-            for (access_key, account) in accounts_by_parent.remove(name).unwrap_or_default() {
-                planner.record_item(Kind::ServiceAccount, access_key, |planner, notes| {
-                    planner.add_service_account(access_key, account, parent.as_mut(), notes)
-                });
-            }
-        };
+        let mut add_service_accounts_of =
+            |planner: &mut Self, name: &str, mut parent: Option<User>| {
+                for (access_key, account) in accounts_by_parent.remove(name).unwrap_or_default() {
+                    planner.plan_entry(EntryKind::ServiceAccount, access_key, |planner, notes| {
+                        planner.add_service_account(access_key, account, parent.as_mut(), notes)
+                    });
+                }
+            };
         for name in export.users.keys() {
-            let user = self.record_item(Kind::User, name, |planner, notes| {
+            let user = self.plan_entry(EntryKind::User, name, |planner, notes| {
                 planner.add_user(name, notes)
             });
-            add_accounts(self, name, user);
+            add_service_accounts_of(self, name, user);
         }
         for account in export.service_accounts.values() {
-            add_accounts(self, &account.parent, None);
+            add_service_accounts_of(self, &account.parent, None);
         }
         self.record_unsupported_entries();
     }
@@ -198,12 +199,12 @@ impl<'a> Planner<'a> {
             .chain(group_mappings.filter(|(name, _)| !export.groups.contains_key(*name)))
             .chain(&export.external_mappings);
         for (name, mapping) in external_mappings {
-            self.record_item::<()>(Kind::Mapping, name, |_, _| {
+            self.plan_entry::<()>(EntryKind::Mapping, name, |_, _| {
                 bail!("{EXTERNAL_IDENTITY_REASON} ({})", mapping.policy)
             });
         }
         for name in &export.unknown_files {
-            self.record_item::<()>(Kind::File, name, |_, _| {
+            self.plan_entry::<()>(EntryKind::File, name, |_, _| {
                 bail!("this file is not a known part of a MinIO export")
             });
         }
@@ -212,15 +213,15 @@ impl<'a> Planner<'a> {
     /// Runs `add`, which plans the changes for one entry of the export, and appends those changes
     /// and their outcome to the plan. If `add` fails, its changes are discarded and the entry is
     /// reported as skipped.
-    fn record_item<T>(
+    fn plan_entry<T>(
         &mut self,
-        kind: Kind,
+        kind: EntryKind,
         name: &str,
         add: impl FnOnce(&mut Self, &mut Vec<String>) -> Result<T>,
     ) -> Option<T> {
         let mut notes = Vec::new();
         let result = add(self, &mut notes);
-        let step = std::mem::take(&mut self.step);
+        let step = std::mem::take(&mut self.current_step);
         let outcome = match &result {
             Err(error) => {
                 notes = vec![format!("{error:#}")];
@@ -252,7 +253,8 @@ impl<'a> Planner<'a> {
             Ok(_) => return Err(conflict_error("group", &iam_name)),
             Err(_) => self.create_document(&group)?,
         }
-        self.group_names.insert(name, iam_name.to_ascii_lowercase());
+        self.iam_group_names
+            .insert(name, iam_name.to_ascii_lowercase());
         Ok(())
     }
 
@@ -263,27 +265,28 @@ impl<'a> Planner<'a> {
         notes: &mut Vec<String>,
     ) -> Result<PolicySet> {
         let export = self.export;
-        let mut rights = self.mapped_rights(export.group_mappings.get(name), name_source, notes)?;
+        let mut rights =
+            self.rights_from_mapping(export.group_mappings.get(name), name_source, notes)?;
         if export.groups[name].status == Status::Disabled {
             notes.push(format!(
                 "the group {name} is disabled, which in MinIO denies its members all access; \
                  the inline policy `disabled` has the same effect here"
             ));
             let deny = json!({ "Effect": "Deny", "Action": "*", "Resource": "*" });
-            let text = policy::document(&[deny]);
+            let text = policy::policy_document(&[deny]);
             rights.inline.insert("disabled".to_owned(), text);
         }
         Ok(rights)
     }
 
-    fn mapped_rights(
+    fn rights_from_mapping(
         &mut self,
-        mapping: Option<&'a Mapping>,
+        mapping: Option<&'a PolicyMapping>,
         name_source: UserNameSource,
         notes: &mut Vec<String>,
     ) -> Result<PolicySet> {
         let mut rights = PolicySet::default();
-        for name in mapping.into_iter().flat_map(Mapping::policies) {
+        for name in mapping.into_iter().flat_map(PolicyMapping::policies) {
             let Some(policy) = self.export.policies.get(name) else {
                 notes.push(format!("its policy {name} does not exist in MinIO"));
                 continue;
@@ -293,7 +296,9 @@ impl<'a> Planner<'a> {
                 false => UserNameSource::IamName,
             };
             let arn = self.policy_arns.get(&(name, name_source));
-            let arn = arn.with_context(|| format!("depends on policy {name}, which could not be imported"))?;
+            let arn = arn.with_context(|| {
+                format!("depends on policy {name}, which could not be imported")
+            })?;
             rights.attached.insert(arn.clone());
         }
         Ok(rights)
@@ -305,9 +310,9 @@ impl<'a> Planner<'a> {
         let minio_user = &self.export.users[name];
         let iam_name = self.reserve_iam_name::<User>(name, notes);
         let user = self.user_with_rights_of(&iam_name, name, &BTreeSet::new(), notes)?;
-        let mut user = self.existing_or_new(user, name)?;
+        let mut user = self.matching_existing_user_or(user, name)?;
         let is_enabled = minio_user.status == Status::Enabled;
-        self.put_key(&mut user, name, &minio_user.secret_key, is_enabled)?;
+        self.ensure_access_key(&mut user, name, &minio_user.secret_key, is_enabled)?;
         Ok(user)
     }
 
@@ -324,7 +329,7 @@ impl<'a> Planner<'a> {
         let parent_name = account.parent.as_str();
         let has_claim = |name: &&str| account.claim(name).is_some();
         ensure!(
-            !EXTERNAL_CLAIMS.iter().any(has_claim),
+            !EXTERNAL_IDENTITY_CLAIMS.iter().any(has_claim),
             "its parent {parent_name} is an LDAP or OpenID user; create an IAM user or a role for \
              the application"
         );
@@ -350,15 +355,15 @@ impl<'a> Planner<'a> {
         let (limiting_policy, expires_at_ms) =
             (account.limiting_policy()?, account.expires_at_ms()?);
         let own_groups = account.groups.iter().flatten().map(String::as_str);
-        let parent_groups = self.memberships.get(parent_name);
+        let parent_groups = self.groups_by_user.get(parent_name);
         let extra_groups: BTreeSet<&str> = own_groups
             .filter(|group| parent_groups.is_none_or(|groups| !groups.contains(group)))
             .collect();
-        let is_unrestricted =
+        let has_parent_rights =
             limiting_policy.is_none() && expires_at_ms.is_none() && extra_groups.is_empty();
         let is_parent_root = parent.is_none();
-        if let Some(parent) = parent.filter(|_| is_unrestricted) {
-            return self.put_key(parent, access_key, &account.secret_key, is_enabled);
+        if let Some(parent) = parent.filter(|_| has_parent_rights) {
+            return self.ensure_access_key(parent, access_key, &account.secret_key, is_enabled);
         }
 
         let iam_name = self.reserve_iam_name::<User>(access_key, notes);
@@ -376,7 +381,7 @@ impl<'a> Planner<'a> {
                 "Effect": "Deny", "Action": "*", "Resource": "*",
                 "Condition": { "DateGreaterThanEqualsIfExists": { "aws:CurrentTime": date } },
             });
-            let text = policy::document(&[deny]);
+            let text = policy::policy_document(&[deny]);
             user.rights.inline.insert("expiry".to_owned(), text);
         }
         if let Some(limiting_policy) = limiting_policy {
@@ -385,10 +390,10 @@ impl<'a> Planner<'a> {
                 .context("failed to translate its policy")?;
             notes.extend(translation.notes);
             let policy_name = format!("{iam_name}+boundary");
-            user.boundary = Some(self.put_policy(&policy_name, translation.text)?);
+            user.boundary = Some(self.ensure_policy(&policy_name, translation.text)?);
         }
-        let mut user = self.existing_or_new(user, access_key)?;
-        self.put_key(&mut user, access_key, &account.secret_key, is_enabled)
+        let mut user = self.matching_existing_user_or(user, access_key)?;
+        self.ensure_access_key(&mut user, access_key, &account.secret_key, is_enabled)
     }
 
     /// Returns an IAM user without keys that has the policies and groups of a MinIO user.
@@ -412,27 +417,33 @@ impl<'a> Planner<'a> {
             UserNameSource::PrincipalTag
         };
         let mut groups = extra_groups.clone();
-        groups.extend(self.memberships.get(minio_name).into_iter().flatten());
+        groups.extend(self.groups_by_user.get(minio_name).into_iter().flatten());
         let mapping = export.user_mappings.get(minio_name);
         if name_source == UserNameSource::PrincipalTag {
             let group_mappings = groups
                 .iter()
                 .filter_map(|name| export.group_mappings.get(*name));
-            for name in group_mappings.chain(mapping).flat_map(Mapping::policies) {
-                self.add_tag_variant(name);
+            for name in group_mappings
+                .chain(mapping)
+                .flat_map(PolicyMapping::policies)
+            {
+                self.add_principal_tag_policy(name);
             }
         }
-        user.rights = self.mapped_rights(mapping, name_source, notes)?;
+        user.rights = self.rights_from_mapping(mapping, name_source, notes)?;
         for name in groups {
-            let group_name = self.group_names.get(name).cloned();
-            let group_name = group_name.with_context(|| format!("depends on group {name}, which could not be imported"))?;
+            let group_name = self.iam_group_names.get(name).cloned();
+            let group_name = group_name
+                .with_context(|| format!("depends on group {name}, which could not be imported"))?;
             // Discard the notes: they are already reported for the group itself.
-            let needed_rights = self.group_rights(name, name_source, &mut Vec::new())?;
-            if needed_rights == self.group_rights(name, UserNameSource::IamName, &mut Vec::new())? {
+            let group_rights_for_user = self.group_rights(name, name_source, &mut Vec::new())?;
+            if group_rights_for_user
+                == self.group_rights(name, UserNameSource::IamName, &mut Vec::new())?
+            {
                 user.groups.insert(group_name);
             } else {
-                user.rights.attached.extend(needed_rights.attached);
-                user.rights.inline.extend(needed_rights.inline);
+                user.rights.attached.extend(group_rights_for_user.attached);
+                user.rights.inline.extend(group_rights_for_user.inline);
             }
         }
         Ok(user)
@@ -440,8 +451,8 @@ impl<'a> Planner<'a> {
 
     /// If the policy `name` refers to the requester's user name, adds a copy of the policy that
     /// reads the user name from the [`USER_NAME_TAG`] tag. The copy is planned as a separate entry,
-    /// which takes over `self.step`, so call this before the current entry makes any changes.
-    fn add_tag_variant(&mut self, name: &'a str) {
+    /// which takes over `self.current_step`, so call this before the current entry makes any changes.
+    fn add_principal_tag_policy(&mut self, name: &'a str) {
         let Some(policy) = self.export.policies.get(name) else {
             return;
         };
@@ -454,11 +465,11 @@ impl<'a> Planner<'a> {
         );
         if policy::uses_user_name(policy)
             && self
-                .claimed_documents
+                .reserved_document_keys
                 .insert(document_key::<ManagedPolicy>(&iam_name))
         {
-            self.record_item(Kind::Policy, &iam_name, |planner, _| {
-                let arn = planner.put_policy(
+            self.plan_entry(EntryKind::Policy, &iam_name, |planner, _| {
+                let arn = planner.ensure_policy(
                     &iam_name,
                     UserNameSource::PrincipalTag.translate(policy)?.text,
                 )?;
@@ -473,7 +484,7 @@ impl<'a> Planner<'a> {
     /// Returns the existing IAM user of the same name, or `user` if there is none. Fails if the
     /// existing user has different rights or lacks `access_key`. In the latter case, it is either
     /// an unrelated user, or its key was revoked after an earlier import.
-    fn existing_or_new(&self, user: User, access_key: &str) -> Result<User> {
+    fn matching_existing_user_or(&self, user: User, access_key: &str) -> Result<User> {
         let Ok(existing) = self.directory.user(user.name()).cloned() else {
             self.check_absent(&user)?;
             return Ok(user);
@@ -491,7 +502,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Adds the access key to the user, unless the user already has it.
-    fn put_key(
+    fn ensure_access_key(
         &mut self,
         user: &mut User,
         access_key: &str,
@@ -507,10 +518,10 @@ impl<'a> Planner<'a> {
              not contain spaces or any of / , = :"
         );
         ensure!(
-            SECRET_KEY_BYTES.contains(&secret_key.len()),
+            SECRET_KEY_LEN_RANGE.contains(&secret_key.len()),
             "its secret key is missing, or is not {} to {} bytes long",
-            SECRET_KEY_BYTES.start(),
-            SECRET_KEY_BYTES.end()
+            SECRET_KEY_LEN_RANGE.start(),
+            SECRET_KEY_LEN_RANGE.end()
         );
         if let Some(existing) = self.config.users.get(access_key) {
             ensure!(
@@ -527,7 +538,7 @@ impl<'a> Planner<'a> {
         let mut updated_user = user.clone();
         updated_user.keys.insert(access_key.to_owned(), self.now_s);
         self.put_document(&updated_user)?;
-        self.step.put_users.push(AccessKey {
+        self.current_step.put_users.push(AccessKey {
             access_key: access_key.to_owned(),
             secret_key: secret_key.to_owned(),
             display_name: user.name().to_owned(),
@@ -539,7 +550,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Creates a managed policy, unless it exists. Returns its ARN.
-    fn put_policy(&mut self, name: &str, text: String) -> Result<String> {
+    fn ensure_policy(&mut self, name: &str, text: String) -> Result<String> {
         let version = PolicyVersion {
             text,
             created_s: self.now_s,
@@ -582,12 +593,12 @@ impl<'a> Planner<'a> {
             serde_json::to_string(document)?,
         );
         ensure!(
-            key.len() + text.len() <= IDENTITY_BYTES_MAX,
+            key.len() + text.len() <= IAM_DOCUMENT_BYTES_MAX,
             "the {} {} would have too many keys, groups and policies to be stored",
             D::KIND,
             document.name()
         );
-        self.step.documents.push((key, Some(text)));
+        self.current_step.documents.push((key, Some(text)));
         Ok(())
     }
 
@@ -608,12 +619,12 @@ impl<'a> Planner<'a> {
     /// does not.
     fn reserve_iam_name<D: Document>(&mut self, name: &str, notes: &mut Vec<String>) -> String {
         let lowercase_name = name.to_ascii_lowercase();
-        let is_reserved = lowercase_name
+        let has_reserved_suffix = lowercase_name
             .rsplit_once('+')
             .is_some_and(|(_, suffix)| suffix == "boundary" || suffix == USER_NAME_TAG);
         if is_valid_user_name(name)
-            && !is_reserved
-            && self.claimed_documents.insert(document_key::<D>(name))
+            && !has_reserved_suffix
+            && self.reserved_document_keys.insert(document_key::<D>(name))
         {
             return name.to_owned();
         }
@@ -622,7 +633,10 @@ impl<'a> Planner<'a> {
         let mut checksum = flate2::Crc::new();
         checksum.update(name.as_bytes());
         let mut iam_name = format!("{stem}-{:08x}", checksum.sum());
-        while !self.claimed_documents.insert(document_key::<D>(&iam_name)) {
+        while !self
+            .reserved_document_keys
+            .insert(document_key::<D>(&iam_name))
+        {
             checksum.update(b"-");
             iam_name = format!("{stem}-{:08x}", checksum.sum());
         }

@@ -3,7 +3,7 @@
 //! Where that is impossible, the result allows less: an `Allow` is narrowed or left out, and a
 //! `Deny` is widened. Each such change is reported in the translation's notes.
 
-use super::actions::{self, ALL_MINIO_ACTIONS, ALL_S3, Actions};
+use super::actions::{self, ALL_S3, ALL_S3_REPLACEMENT, Actions};
 use anyhow::{Context, Result, bail, ensure};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -62,12 +62,12 @@ impl<T> OneOrMany<T> {
 
 /// A statement element such as `Action` or `NotAction`. The patterns are sorted, because MinIO
 /// exports lists in random order, and a repeated import must produce the same policy text.
-struct Element {
+struct StatementElement {
     patterns: BTreeSet<String>,
     is_negated: bool,
 }
 
-impl Element {
+impl StatementElement {
     fn new(plain: Option<&OneOrMany<String>>, negated: Option<&OneOrMany<String>>) -> Result<Self> {
         let [plain, negated] =
             [plain, negated].map(|list| list.map(OneOrMany::as_slice).unwrap_or_default());
@@ -94,7 +94,7 @@ impl Element {
     /// Writes the element into `statement` under `name`, or under `Not<name>` if it is negated. An
     /// empty negated element is written as a wildcard. Returns false, and writes nothing, if the
     /// element matches nothing.
-    fn write(&self, statement: &mut Value, name: &str) -> bool {
+    fn write_to(&self, statement: &mut Value, name: &str) -> bool {
         match (self.is_negated, self.patterns.is_empty()) {
             (false, true) => return false,
             (false, false) => statement[name] = json!(self.patterns),
@@ -110,12 +110,12 @@ impl Element {
 /// name.
 pub(super) fn translate(policy: &Value, user_name_key: &str) -> Result<Translation> {
     let originals = OneOrMany::<Value>::deserialize(&policy["Statement"])?;
-    let (mut statements, mut notes, mut sids) = (Vec::new(), Vec::new(), BTreeSet::new());
+    let (mut statements, mut notes, mut used_sids) = (Vec::new(), Vec::new(), BTreeSet::new());
     let originals = originals.as_slice().iter().filter(|json| !json.is_null());
     for (position, json) in (1..).zip(originals) {
         let context = || format!("statement {position} is invalid");
         let original = Statement::deserialize(json).with_context(context)?;
-        let mut translator = Translator {
+        let mut translator = StatementTranslator {
             effect: original.effect,
             user_name_key,
             notes: Vec::new(),
@@ -128,24 +128,24 @@ pub(super) fn translate(policy: &Value, user_name_key: &str) -> Result<Translati
             .replace(|c: char| !c.is_ascii_alphanumeric(), "");
         if let Some(first) = translated.first_mut()
             && !sid.is_empty()
-            && sids.insert(sid.clone())
+            && used_sids.insert(sid.clone())
         {
             first["Sid"] = json!(sid);
         }
         statements.extend(translated);
-        let label = |note| format!("statement {position} ({:?}): {note}", original.effect);
-        notes.extend(translator.notes.into_iter().map(label));
+        let label_note = |note| format!("statement {position} ({:?}): {note}", original.effect);
+        notes.extend(translator.notes.into_iter().map(label_note));
     }
     if statements.is_empty() {
         // A policy needs a statement. This one matches no request.
         statements.push(json!({ "Effect": "Deny", "NotAction": "*", "Resource": "*" }));
     }
-    let text = document(&statements);
+    let text = policy_document(&statements);
     Policy::parse_identity(&text)?;
     Ok(Translation { text, notes })
 }
 
-pub(super) fn document(statements: &[Value]) -> String {
+pub(super) fn policy_document(statements: &[Value]) -> String {
     json!({ "Version": "2012-10-17", "Statement": statements }).to_string()
 }
 
@@ -156,15 +156,16 @@ pub(super) fn uses_user_name(policy: &Value) -> bool {
 }
 
 /// Translates one statement.
-struct Translator<'a> {
+struct StatementTranslator<'a> {
     effect: Effect,
     user_name_key: &'a str,
     notes: Vec<String>,
 }
 
-impl Translator<'_> {
+impl StatementTranslator<'_> {
     fn translate_statement(&mut self, original: &Statement) -> Result<Vec<Value>> {
-        let minio_actions = Element::new(original.action.as_ref(), original.not_action.as_ref())?;
+        let minio_actions =
+            StatementElement::new(original.action.as_ref(), original.not_action.as_ref())?;
         ensure!(
             !minio_actions.patterns.is_empty(),
             "the statement has no Action"
@@ -173,7 +174,8 @@ impl Translator<'_> {
         if actions.patterns.is_empty() && !actions.is_negated {
             return Ok(Vec::new());
         }
-        let resources = Element::new(original.resource.as_ref(), original.not_resource.as_ref())?;
+        let resources =
+            StatementElement::new(original.resource.as_ref(), original.not_resource.as_ref())?;
         if resources.patterns.is_empty() {
             bail!("the statement has no Resource");
         }
@@ -183,58 +185,59 @@ impl Translator<'_> {
         ) else {
             return Ok(Vec::new());
         };
-        let buckets = object_resources
+        let bucket_patterns = object_resources
             .patterns
             .iter()
             .filter_map(|arn| bucket_pattern(arn));
-        let buckets = Element::from_patterns(buckets, object_resources.is_negated);
-        let combined_resources = Element::from_patterns(
-            object_resources.patterns.union(&buckets.patterns),
+        let bucket_patterns =
+            StatementElement::from_patterns(bucket_patterns, object_resources.is_negated);
+        let combined_resources = StatementElement::from_patterns(
+            object_resources.patterns.union(&bucket_patterns.patterns),
             object_resources.is_negated,
         );
 
         let mut statements = Vec::new();
         let mut add_statement =
-            |actions: &Element, resources: &Element, conditions: &Conditions| {
+            |actions: &StatementElement, resources: &StatementElement, conditions: &Conditions| {
                 let mut statement = json!({ "Effect": format!("{:?}", self.effect) });
                 if !conditions.is_empty() {
                     statement["Condition"] = json!(conditions);
                 }
-                if actions.write(&mut statement, "Action")
-                    && resources.write(&mut statement, "Resource")
+                if actions.write_to(&mut statement, "Action")
+                    && resources.write_to(&mut statement, "Resource")
                 {
                     statements.push(statement);
                 }
             };
-        let is_exact = object_resources
+        let can_combine_exactly = object_resources
             .patterns
             .iter()
-            .all(|arn| is_unambiguous(arn));
+            .all(|arn| combines_exactly_with_bucket_pattern(arn));
         // Unless it is exact, `combined_resources` matches more than the original. That is safe
         // where matching more reduces access: in a `Deny` with `Resource`, or an `Allow` with
         // `NotResource`.
         let is_widening_safe = (self.effect == Effect::Deny) != object_resources.is_negated;
-        if is_exact || is_widening_safe {
+        if can_combine_exactly || is_widening_safe {
             add_statement(&actions, &combined_resources, &conditions);
         } else if self.effect == Effect::Deny {
             add_statement(
                 &actions,
-                &Element::from_patterns([""; 0], true),
+                &StatementElement::from_patterns([""; 0], true),
                 &conditions,
             );
         } else {
             let (object_actions, bucket_actions): (Actions, Actions) =
-                actions::to_allow(&actions::matching(&actions.patterns))
+                actions::translate_allowed(&actions::actions_matching(&actions.patterns))
                     .into_iter()
                     .partition(|action| actions::is_object_action(action));
             add_statement(
-                &Element::from_patterns(object_actions, false),
+                &StatementElement::from_patterns(object_actions, false),
                 &object_resources,
                 &conditions,
             );
             add_statement(
-                &Element::from_patterns(bucket_actions, false),
-                &buckets,
+                &StatementElement::from_patterns(bucket_actions, false),
+                &bucket_patterns,
                 &conditions,
             );
         }
@@ -247,15 +250,15 @@ impl Translator<'_> {
             && !has_action("s3:PutObjectTagging")
         {
             let mut conditions = conditions;
-            let null_tests = conditions.entry("Null".to_owned()).or_default();
-            null_tests.insert("s3:ObjectCreationOperation".to_owned(), json!(["false"]));
+            let null_conditions = conditions.entry("Null".to_owned()).or_default();
+            null_conditions.insert("s3:ObjectCreationOperation".to_owned(), json!(["false"]));
             add_statement(
-                &Element::from_patterns(["s3:PutObjectTagging"], false),
+                &StatementElement::from_patterns(["s3:PutObjectTagging"], false),
                 &object_resources,
                 &conditions,
             );
         }
-        if !is_exact && object_resources.is_negated && self.effect == Effect::Deny {
+        if !can_combine_exactly && object_resources.is_negated && self.effect == Effect::Deny {
             let note = "its NotResource has wildcards within a bucket's name, so the statement denies its \
                         actions on all resources";
             self.notes.push(note.to_owned());
@@ -263,31 +266,32 @@ impl Translator<'_> {
         Ok(statements)
     }
 
-    fn translate_actions(&mut self, original: &Element) -> Element {
-        let listed_actions = actions::matching(&original.patterns);
+    fn translate_actions(&mut self, original: &StatementElement) -> StatementElement {
+        let listed_actions = actions::actions_matching(&original.patterns);
         let covered_actions = if original.is_negated {
-            actions::all_except(&listed_actions)
+            actions::minio_actions_except(&listed_actions)
         } else {
             listed_actions.clone()
         };
         let has_pattern = |pattern: &str| original.patterns.contains(pattern);
         if self.effect == Effect::Allow {
-            self.note_lost_actions(original);
+            self.note_dropped_actions(original);
         }
         match (self.effect, original.is_negated) {
             (Effect::Allow, false) if has_pattern("*") || has_pattern(ALL_S3) => {
-                Element::from_patterns(ALL_MINIO_ACTIONS, false)
+                StatementElement::from_patterns(ALL_S3_REPLACEMENT, false)
             }
             (Effect::Deny, false) if has_pattern("*") || has_pattern(ALL_S3) => {
-                Element::from_patterns([ALL_S3], false)
+                StatementElement::from_patterns([ALL_S3], false)
             }
             (Effect::Allow, _) => {
-                Element::from_patterns(actions::to_allow(&covered_actions), false)
+                StatementElement::from_patterns(actions::translate_allowed(&covered_actions), false)
             }
             // A `Deny` keeps its `NotAction` or its wildcards instead of being expanded into a
             // list, so that it also covers the actions that MinIO lacks.
-            (Effect::Deny, true) => Element::from_patterns(
-                &actions::to_allow(&listed_actions) - &actions::to_deny(&covered_actions),
+            (Effect::Deny, true) => StatementElement::from_patterns(
+                &actions::translate_allowed(&listed_actions)
+                    - &actions::translate_denied(&covered_actions),
                 true,
             ),
             (Effect::Deny, false) => {
@@ -295,8 +299,10 @@ impl Translator<'_> {
                 let s3_patterns: Vec<&str> = patterns
                     .filter(|pattern| pattern.starts_with("s3:"))
                     .collect();
-                let mut denied_actions =
-                    Element::from_patterns(actions::to_deny(&covered_actions), false);
+                let mut denied_actions = StatementElement::from_patterns(
+                    actions::translate_denied(&covered_actions),
+                    false,
+                );
                 denied_actions.patterns.retain(|action| {
                     !s3_patterns
                         .iter()
@@ -310,45 +316,47 @@ impl Translator<'_> {
         }
     }
 
-    fn note_lost_actions(&mut self, allowed: &Element) {
+    fn note_dropped_actions(&mut self, allowed: &StatementElement) {
         if allowed.is_negated || allowed.patterns.contains("*") {
             let note = "only its S3 actions are allowed, not MinIO's administrative ones";
             return self.notes.push(note.to_owned());
         }
-        let lost_actions: Vec<&str> = allowed
+        let dropped_actions: Vec<&str> = allowed
             .patterns
             .iter()
-            .filter(|pattern| actions::matching([*pattern]).is_empty())
+            .filter(|pattern| actions::actions_matching([*pattern]).is_empty())
             .map(String::as_str)
             .collect();
-        if !lost_actions.is_empty() {
-            let list = lost_actions.join(", ");
+        if !dropped_actions.is_empty() {
+            let list = dropped_actions.join(", ");
             self.notes
                 .push(format!("left out actions that only MinIO has: {list}"));
         }
     }
 
     /// Translates the resource ARNs. Returns `None` if the whole statement must be left out.
-    fn translate_resources(&mut self, original: &Element) -> Option<Element> {
-        let mut resources = Element::from_patterns([""; 0], original.is_negated);
+    fn translate_resources(&mut self, original: &StatementElement) -> Option<StatementElement> {
+        let mut resources = StatementElement::from_patterns([""; 0], original.is_negated);
         for arn in &original.patterns {
             let arn = if arn == "*" { "arn:aws:s3:::*" } else { arn };
             let is_valid = |arn: &String| {
-                arn.starts_with(S3_ARN_PREFIX) && is_valid_statement(arn, &json!({}))
+                arn.starts_with(S3_ARN_PREFIX) && accepts_resource_and_condition(arn, &json!({}))
             };
             if let Some(translated) = self.translate_variables(arn).filter(is_valid) {
                 resources.patterns.insert(translated);
                 continue;
             }
-            let mut note = |consequence: &str| {
+            let mut add_note = |consequence: &str| {
                 self.notes.push(format!(
                     "the resource {arn} has no equivalent, so {consequence}"
                 ));
             };
             match (self.effect, original.is_negated) {
-                (Effect::Allow, false) | (Effect::Deny, true) => note("that resource is left out"),
+                (Effect::Allow, false) | (Effect::Deny, true) => {
+                    add_note("that resource is left out")
+                }
                 (Effect::Allow, true) => {
-                    note("the statement is left out");
+                    add_note("the statement is left out");
                     return None;
                 }
                 (Effect::Deny, false) => {
@@ -357,7 +365,7 @@ impl Translator<'_> {
                         .map(|(literal_prefix, _)| format!("{literal_prefix}*"))
                         .filter(is_valid)
                         .unwrap_or_else(|| format!("{S3_ARN_PREFIX}*"));
-                    note(&format!("the statement denies {widened_arn}"));
+                    add_note(&format!("the statement denies {widened_arn}"));
                     resources.patterns.insert(widened_arn);
                 }
             }
@@ -368,8 +376,8 @@ impl Translator<'_> {
     /// Translates the conditions. Returns `None` if the whole statement must be left out.
     fn translate_conditions(&mut self, original: Option<&Conditions>) -> Option<Conditions> {
         let mut conditions = Conditions::new();
-        for (operator, tests) in original.into_iter().flatten() {
-            for (key, values) in tests {
+        for (operator, values_by_key) in original.into_iter().flatten() {
+            for (key, values) in values_by_key {
                 let translated =
                     self.translate_condition(operator, key, values)
                         .filter(|(key, _)| {
@@ -378,11 +386,11 @@ impl Translator<'_> {
                             // first.
                             conditions
                                 .get(operator)
-                                .is_none_or(|tests| !tests.contains_key(key))
+                                .is_none_or(|values_by_key| !values_by_key.contains_key(key))
                         });
                 if let Some((key, values)) = translated {
-                    let tests = conditions.entry(operator.clone()).or_default();
-                    tests.insert(key, values);
+                    let values_by_key = conditions.entry(operator.clone()).or_default();
+                    values_by_key.insert(key, values);
                     continue;
                 }
                 let consequence = match self.effect {
@@ -407,16 +415,16 @@ impl Translator<'_> {
         values: &Value,
     ) -> Option<(String, Value)> {
         let lowercase_key = key.to_ascii_lowercase();
-        let is_supplied = matches!(
+        let is_supplied_by_tenfour = matches!(
             availability(key),
-            Some(KeyAvailability::General | KeyAvailability::Actions(_))
+            Some(KeyAvailability::AnyAction | KeyAvailability::OnlyActions(_))
         );
         // For service accounts, `aws:principaltype` has different values in tenfour than in MinIO.
         let has_same_meaning = (key.starts_with("aws:") || key.starts_with("s3:"))
             && lowercase_key != "aws:principaltype";
         let key = match USER_NAME_KEYS.contains(&lowercase_key.as_str()) {
             true => self.user_name_key,
-            false => (is_supplied && has_same_meaning).then_some(key)?,
+            false => (is_supplied_by_tenfour && has_same_meaning).then_some(key)?,
         };
         let translate_value = |value: &Value| match value {
             Value::String(text) => self.translate_variables(text),
@@ -426,7 +434,7 @@ impl Translator<'_> {
         let values = OneOrMany::<Value>::deserialize(values).ok()?;
         let values = values.as_slice().iter().map(translate_value);
         let values = json!(values.collect::<Option<BTreeSet<String>>>()?);
-        is_valid_statement("*", &json!({ operator: { key: values } }))
+        accepts_resource_and_condition("*", &json!({ operator: { key: values } }))
             .then(|| (key.to_owned(), values))
     }
 
@@ -445,10 +453,10 @@ impl Translator<'_> {
     }
 }
 
-fn is_valid_statement(resource: &str, condition: &Value) -> bool {
+fn accepts_resource_and_condition(resource: &str, condition: &Value) -> bool {
     let statement =
         json!({ "Effect": "Deny", "Action": "*", "Resource": resource, "Condition": condition });
-    Policy::parse_identity(&document(&[statement])).is_ok()
+    Policy::parse_identity(&policy_document(&[statement])).is_ok()
 }
 
 /// Splits an ARN at the slash after the bucket name. Slashes inside a `${...}` variable are
@@ -477,7 +485,7 @@ fn bucket_pattern(arn: &str) -> Option<&str> {
 
 /// Whether a statement that lists both `arn` and its [`bucket_pattern`] matches only the buckets
 /// and objects that `arn` matches in MinIO.
-fn is_unambiguous(arn: &str) -> bool {
+fn combines_exactly_with_bucket_pattern(arn: &str) -> bool {
     match (split_bucket(arn).1, bucket_pattern(arn)) {
         (None, buckets) => buckets.is_some(),
         (Some(_), None) => true,
@@ -509,7 +517,7 @@ mod tests {
         statement
     }
 
-    fn negated(mut statement: Value, name: &str) -> Value {
+    fn with_negated_element(mut statement: Value, name: &str) -> Value {
         let value = statement[name].take();
         with_element(statement, &format!("Not{name}"), value)
     }
@@ -545,7 +553,7 @@ mod tests {
     #[test]
     fn administrative_actions_are_never_allowed() {
         let admin_only = json!({ "Effect": "Allow", "Action": ["admin:*", "kms:*"] });
-        let all_but_put = negated(statement("Allow", "s3:PutObject", "*"), "Action");
+        let all_but_put = with_negated_element(statement("Allow", "s3:PutObject", "*"), "Action");
         for (original, allows_s3) in [
             (admin_only, false),
             (statement("Allow", "*", "*"), true),
@@ -561,7 +569,7 @@ mod tests {
     }
 
     #[test]
-    fn wildcard_allows_no_changes_that_minio_lacks() {
+    fn s3_wildcard_does_not_allow_operations_unknown_to_minio() {
         let policy = translate_statements(&[statement("Allow", "s3:*", "data/*")]);
         assert!(allows(&policy, "s3:DeleteObjectVersion", "data/a"));
         assert!(allows(&policy, "s3:PutBucketCORS", "data"));
@@ -573,7 +581,7 @@ mod tests {
     }
 
     #[test]
-    fn wildcards_in_bucket_names_match_no_more_than_in_minio() {
+    fn bucket_name_wildcards_do_not_widen_access() {
         let policy = translate_statements(&[statement("Allow", "s3:*", "*-logs/*")]);
         assert!(allows(&policy, "s3:ListBucket", "web-logs"));
         assert!(allows(&policy, "s3:GetObjectVersion", "web-logs/a"));
@@ -589,7 +597,7 @@ mod tests {
         for original in [
             with_element(allow, "Condition", condition),
             statement("Allow", "s3:GetObject", "data/${ldap:user}*"),
-            negated(
+            with_negated_element(
                 statement("Allow", "s3:GetObject", "${jwt:sub}/*"),
                 "Resource",
             ),
@@ -607,11 +615,11 @@ mod tests {
         for original in [
             with_element(deny, "Condition", condition),
             statement("Deny", "s3:GetObject", "data/${jwt:sub}/*"),
-            negated(
+            with_negated_element(
                 statement("Deny", "s3:GetObject", "${jwt:sub}/*"),
                 "Resource",
             ),
-            negated(statement("Deny", "s3:GetObject", "*-logs/*"), "Resource"),
+            with_negated_element(statement("Deny", "s3:GetObject", "*-logs/*"), "Resource"),
         ] {
             let policy = translate_statements(&[statement("Allow", "s3:*", "*"), original]);
             assert!(!allows(&policy, "s3:GetObject", "data/web-logs"));
@@ -625,7 +633,7 @@ mod tests {
         for deny in [
             statement("Deny", "s3:PutBucketPolicy", "data"),
             statement("Deny", "s3:Put*", "data/*"),
-            negated(statement("Deny", "s3:GetObject", "data/*"), "Action"),
+            with_negated_element(statement("Deny", "s3:GetObject", "data/*"), "Action"),
         ] {
             // Add an `Allow` for everything, as another policy of the same user might, to check
             // that the `Deny` overrides it.
@@ -633,7 +641,7 @@ mod tests {
             let translated: Value = serde_json::from_str(&policy.text).unwrap();
             let mut statements = translated["Statement"].as_array().unwrap().clone();
             statements.push(statement("Allow", "s3:*", "*"));
-            policy.text = document(&statements);
+            policy.text = policy_document(&statements);
             assert!(!allows(&policy, "s3:PutBucketAcl", "data"));
             assert!(allows(&policy, "s3:GetObject", "data/a"));
             assert!(allows(&policy, "s3:PutBucketAcl", "other"));
@@ -641,7 +649,7 @@ mod tests {
     }
 
     #[test]
-    fn user_id_is_the_user_name() {
+    fn userid_variable_resolves_to_user_name() {
         let policy =
             translate_statements(&[statement("Allow", "s3:GetObject", "home/${aws:userid}/*")]);
         assert!(allows(&policy, "s3:GetObject", "home/alice/a"));
@@ -650,14 +658,14 @@ mod tests {
 
     #[test]
     fn text_does_not_depend_on_the_order_of_lists() {
-        let text = |actions: [&str; 2], prefixes: [&str; 2]| {
+        let translated_text = |actions: [&str; 2], prefixes: [&str; 2]| {
             let condition = json!({ "StringLike": { "s3:prefix": prefixes } });
             let original = with_element(statement("Deny", "", "*"), "Action", json!(actions));
             translate_statements(&[with_element(original, "Condition", condition)]).text
         };
         assert_eq!(
-            text(["s3:ListBucket", "s3:Put*"], ["a", "b"]),
-            text(["s3:Put*", "s3:ListBucket"], ["b", "a"])
+            translated_text(["s3:ListBucket", "s3:Put*"], ["a", "b"]),
+            translated_text(["s3:Put*", "s3:ListBucket"], ["b", "a"])
         );
     }
 

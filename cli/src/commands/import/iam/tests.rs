@@ -6,12 +6,12 @@ use serde_json::Value;
 use std::sync::Arc;
 use tenfour_access::{ApplicablePolicies, Context, Request, decide};
 use tenfour_metadata_client::api::{Config, User};
-use tenfour_ops::requester::directory;
+use tenfour_ops::requester::iam_directory;
 
 /// 2027-01-15
 const NOW_S: u64 = 1_800_000_000;
 
-fn policy(action: &str) -> Value {
+fn policy_allowing(action: &str) -> Value {
     json!({ "Version": "2012-10-17", "Statement": [{ "Effect": "Allow", "Action": [action], "Resource": ["arn:aws:s3:::*"] }] })
 }
 
@@ -27,7 +27,7 @@ fn service_account(parent: &str) -> Value {
 /// service account `job`.
 fn sample_export() -> Value {
     json!({
-        "policies": { "read": policy("s3:GetObject") },
+        "policies": { "read": policy_allowing("s3:GetObject") },
         "users": { "alice": user() },
         "groups": { "staff": { "status": "enabled", "members": ["alice"] } },
         "group_mappings": { "staff": { "policy": "read" } },
@@ -41,7 +41,7 @@ fn import(export: &Value, config: &mut Config) -> Vec<Item> {
     let Plan { items, steps } = plan::plan(&export, None, config, NOW_S);
     for batch in merge_into_batches(steps) {
         apply(batch, config);
-        let directory = directory(config);
+        let directory = iam_directory(config);
         assert!(directory.users().all(|user| user.owner.is_none()));
     }
     items
@@ -71,7 +71,7 @@ fn names_with_outcome(items: &[Item], outcome: Outcome) -> Vec<&str> {
 }
 
 fn may_read(config: &Config, access_key: &str, time: &str) -> bool {
-    let identity = directory(config).identity_for_key(access_key).unwrap();
+    let identity = iam_directory(config).identity_for_key(access_key).unwrap();
     let policies = ApplicablePolicies {
         identity: &identity.policies,
         boundary: identity.boundary.as_deref(),
@@ -100,7 +100,7 @@ fn repeated_import_adds_only_what_is_new() {
     let items = import(&export, &mut config);
     assert_eq!(names_with_outcome(&items, Outcome::Created), ["new-job"]);
     assert_eq!(names_with_outcome(&items, Outcome::Unchanged).len(), 4);
-    assert_eq!(directory(&config).user("alice").unwrap().keys.len(), 3);
+    assert_eq!(iam_directory(&config).user("alice").unwrap().keys.len(), 3);
 }
 
 #[test]
@@ -108,10 +108,10 @@ fn conflicting_entities_are_unchanged_and_their_dependents_are_skipped() {
     let mut config = Config::default();
     import(&sample_export(), &mut config);
     let original = config.clone();
-    for (pointer, value, skipped) in [
+    for (json_pointer, value, skipped) in [
         (
             "/policies/read",
-            policy("s3:*"),
+            policy_allowing("s3:*"),
             &["read", "staff", "alice", "job"][..],
         ),
         (
@@ -128,12 +128,12 @@ fn conflicting_entities_are_unchanged_and_their_dependents_are_skipped() {
         ("/service_accounts/job/status", json!("off"), &["job"]),
     ] {
         let mut export = sample_export();
-        *export.pointer_mut(pointer).unwrap() = value;
+        *export.pointer_mut(json_pointer).unwrap() = value;
         assert_eq!(
             names_with_outcome(&import(&export, &mut config), Outcome::Skipped),
             skipped
         );
-        assert_eq!(config, original, "{pointer}");
+        assert_eq!(config, original, "{json_pointer}");
     }
 }
 

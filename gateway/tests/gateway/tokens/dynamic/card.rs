@@ -1,8 +1,8 @@
 //! Tests that need the mock RDMA NIC. The tests in the parent module run them in a child process.
 
 use super::super::{
-    DC_TOKEN, TOKEN_HEADER, create_upload, outcome, put_request, read_over_http, send_ok,
-    with_photos_bucket,
+    DC_TOKEN, TOKEN_HEADER, create_photos_bucket, create_upload, rdma_put_request, read_over_http,
+    send_ok, status_code_and_rdma_reply,
 };
 use super::CLIENT_PATH_ENV;
 use crate::support::client::{TestRequest, TestResponse};
@@ -39,7 +39,7 @@ async fn start_server(token_config: TokenConfig) -> ModelServer {
         tunables,
         ..token_config
     };
-    with_photos_bucket(
+    create_photos_bucket(
         ModelServer::with_model(
             model,
             HttpConfig {
@@ -55,12 +55,15 @@ async fn start_server(token_config: TokenConfig) -> ModelServer {
 /// Waits until the gateway has released all RDMA sessions and their buffers.
 async fn wait_until_idle(server: &ModelServer) {
     for _ in 0..3000 {
-        if server.tokens.session_count() == 0 && server.tokens.used_bytes() == 0 {
+        if server.token_service.session_count() == 0 && server.token_service.used_bytes() == 0 {
             return;
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    panic!("{} bytes were not released", server.tokens.used_bytes());
+    panic!(
+        "{} bytes were not released",
+        server.token_service.used_bytes()
+    );
 }
 
 /// A client process with registered memory, and the RDMA descriptor (token) for that memory.
@@ -135,11 +138,15 @@ fn get_request(path: &str, token: &str) -> TestRequest {
     TestRequest::new("GET", path, ALICE).header(TOKEN_HEADER, token)
 }
 
-fn assert_served_over_rdma(response: &TestResponse, expected_reply: &str, expected_bytes: usize) {
+fn assert_served_over_rdma(
+    response: &TestResponse,
+    expected_rdma_status: &str,
+    expected_bytes: usize,
+) {
     let header = |name: &str| response.headers[name].to_str().unwrap();
     assert_eq!(
         (header("x-amz-rdma-reply"), header("content-length")),
-        (expected_reply, "0")
+        (expected_rdma_status, "0")
     );
     assert_eq!(
         header("x-amz-rdma-bytes-transferred"),
@@ -152,9 +159,11 @@ fn assert_served_over_rdma(response: &TestResponse, expected_reply: &str, expect
 /// Asserts that the gateway declines `token` and reports `reason`: a PUT fails with 501 and
 /// suggests HTTP, and a GET is served over HTTP.
 async fn assert_declined(server: &ModelServer, token: &str, reason: &str) {
-    let put_response = put_request("/photos/new", token).send(server.address).await;
+    let put_response = rdma_put_request("/photos/new", token)
+        .send(server.address)
+        .await;
     assert_eq!(
-        outcome(&put_response),
+        status_code_and_rdma_reply(&put_response),
         (501, "RDMANotSupported".into(), Some("501")),
         "{token}"
     );
@@ -202,7 +211,7 @@ async fn round_trip_objects(server: &ModelServer, sizes: &[usize]) {
             Client::with_memory(&vec![0; size + 5]),
         );
         assert_served_over_rdma(
-            &send_ok(put_request(&path, &sender.token), server).await,
+            &send_ok(rdma_put_request(&path, &sender.token), server).await,
             "200",
             size,
         );
@@ -236,11 +245,11 @@ mod direct {
     use std::sync::atomic::AtomicU64;
     use std::time::Instant;
     use tenfour_node::disk::Faults;
-    use tenfour_types::direct::{DC_WRITE_TIMEOUT, READY_LEASE};
+    use tenfour_types::direct::{DC_WRITE_START_TIMEOUT, DC_WRITE_TIMEOUT};
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs the mock NIC; run by the tests in tokens::dynamic"]
-    async fn nodes_write_only_if_they_were_ready_in_time() {
+    async fn nodes_write_to_client_memory_but_never_after_the_response() {
         const READ_DELAY: Duration = Duration::from_secs(3);
         let cluster =
             Cluster::start_configured(3, |config| config.client_dc_bytes = 32 << 20).await;
@@ -262,12 +271,12 @@ mod direct {
         let content = pattern(1, (5 << 20) + 999);
         put(&gateway, "object", content.clone()).await.unwrap();
         let client = Client::with_memory(&vec![0; content.len() + 5]);
-        let read = async |token: &str| {
+        let get_with_token = async |token: &str| {
             let request = TestRequest::new("GET", "/bucket/object", ("root", "secret"));
             request.header(TOKEN_HEADER, token).send(address).await
         };
-        let read_and_compare = async || {
-            let response = read(&client.token).await;
+        let get_and_verify_memory = async || {
+            let response = get_with_token(&client.token).await;
             assert_served_over_rdma(&response, "200", content.len());
             assert!(client.read_memory() == [&content[..], &[0; 5]].concat());
         };
@@ -277,23 +286,29 @@ mod direct {
                 .open(client.memory_file.path());
             file.unwrap().write_all(&vec![0; content.len()]).unwrap();
         };
-        let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed) as usize;
+        let counter_value = |counter: &AtomicU64| counter.load(Ordering::Relaxed) as usize;
 
         retry_until("nodes deliver the whole object", async || {
-            let bytes_before = count(&gateway.counters().direct_bytes);
-            read_and_compare().await;
+            let bytes_before = counter_value(&gateway.counters().direct_bytes);
+            get_and_verify_memory().await;
             clear_memory();
-            count(&gateway.counters().direct_bytes) - bytes_before == content.len()
+            counter_value(&gateway.counters().direct_bytes) - bytes_before == content.len()
         })
         .await;
 
         let wrong_rkey_token = client.token_with_field(2, "0badc0de");
-        retry_until("after a failed write, the gateway responds only once the node can no longer write", async || {
-            let started_at = Instant::now();
-            let response = read(&wrong_rkey_token).await;
-            assert_eq!(outcome(&response).1, "RDMATransferFailed");
-            started_at.elapsed() > READY_LEASE + DC_WRITE_TIMEOUT
-        })
+        retry_until(
+            "after a failed write, the gateway responds only once the node can no longer write",
+            async || {
+                let started_at = Instant::now();
+                let response = get_with_token(&wrong_rkey_token).await;
+                assert_eq!(
+                    status_code_and_rdma_reply(&response).1,
+                    "RDMATransferFailed"
+                );
+                started_at.elapsed() > DC_WRITE_START_TIMEOUT + DC_WRITE_TIMEOUT
+            },
+        )
         .await;
 
         cluster.disks[&0].set_faults(Faults {
@@ -301,10 +316,10 @@ mod direct {
             ..Faults::default()
         });
         retry_until("the gateway gives up on the slow node", async || {
-            let failures_before = count(&gateway.counters().direct_failures);
-            read_and_compare().await;
+            let failures_before = counter_value(&gateway.counters().direct_failures);
+            get_and_verify_memory().await;
             clear_memory();
-            count(&gateway.counters().direct_failures) > failures_before
+            counter_value(&gateway.counters().direct_failures) > failures_before
         })
         .await;
         tokio::time::sleep(READ_DELAY).await;
@@ -352,14 +367,14 @@ mod ethernet {
     async fn objects_of_every_size_round_trip() {
         let server = start_server(TokenConfig::default()).await;
         round_trip_objects(&server, &[1, 4096, 300_000, (1 << 20) + 1, 11 << 20]).await;
-        let counters = server.tokens.counters();
+        let counters = server.token_service.counters();
         assert_eq!(counters.puts.load(Ordering::Relaxed), 5);
         assert_eq!(counters.gets.load(Ordering::Relaxed), 5);
         let client = Client::with_memory(b"hello world");
         // Test a range GET, a part upload, and the older descriptor format, which appends an
         // address and a length to select part of the registered memory.
         assert_served_over_rdma(
-            &send_ok(put_request("/photos/k", &client.token), &server).await,
+            &send_ok(rdma_put_request("/photos/k", &client.token), &server).await,
             "200",
             11,
         );
@@ -375,7 +390,7 @@ mod ethernet {
         );
         assert_eq!(receiver.read_memory(), b"world...");
         assert_eq!(
-            outcome(
+            status_code_and_rdma_reply(
                 &get_request("/photos/k", &receiver.token)
                     .send(server.address)
                     .await
@@ -386,7 +401,7 @@ mod ethernet {
         let base_address = u64::from_str_radix(&client.token[..16], 16).unwrap();
         let subrange_token = format!("{}:{:016x}:{:016x}", client.token, base_address + 6, 4);
         assert_served_over_rdma(
-            &send_ok(put_request("/photos/part", &subrange_token), &server).await,
+            &send_ok(rdma_put_request("/photos/part", &subrange_token), &server).await,
             "200",
             4,
         );
@@ -396,7 +411,7 @@ mod ethernet {
         );
         let upload_id = create_upload(&server, "/photos/parts").await;
         let response = send_ok(
-            put_request(
+            rdma_put_request(
                 &format!("/photos/parts?partNumber=1&uploadId={upload_id}"),
                 &client.token,
             ),
@@ -405,9 +420,9 @@ mod ethernet {
         .await;
         assert_served_over_rdma(&response, "200", 11);
         let bad_checksum_put =
-            put_request("/photos/k", &client.token).header("x-amz-checksum-crc32", "AAAAAA==");
+            rdma_put_request("/photos/k", &client.token).header("x-amz-checksum-crc32", "AAAAAA==");
         assert_eq!(
-            outcome(&bad_checksum_put.send(server.address).await).1,
+            status_code_and_rdma_reply(&bad_checksum_put.send(server.address).await).1,
             "BadDigest"
         );
         // If a request has both a body and a descriptor, the body is used.
@@ -430,7 +445,7 @@ mod ethernet {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs the mock NIC; run by the tests in tokens::dynamic"]
-    async fn transfer_with_unregistered_memory_fails_and_initiator_recovers() {
+    async fn transfer_to_inaccessible_memory_fails_and_dc_initiator_is_reset() {
         let server = start_server(TokenConfig::default()).await;
         let mut client = Client::with_memory(&pattern(1, 100_000));
         let counts_before = client.send_command("count");
@@ -452,9 +467,11 @@ mod ethernet {
             &wrong_rkey_token,
             &wrong_dct_token,
         ] {
-            let response = put_request("/photos/old", token).send(server.address).await;
+            let response = rdma_put_request("/photos/old", token)
+                .send(server.address)
+                .await;
             assert_eq!(
-                outcome(&response),
+                status_code_and_rdma_reply(&response),
                 (500, "RDMATransferFailed".into(), None),
                 "{token}"
             );
@@ -465,21 +482,21 @@ mod ethernet {
             );
         }
         assert_served_over_rdma(
-            &send_ok(put_request("/photos/k", &client.token), &server).await,
+            &send_ok(rdma_put_request("/photos/k", &client.token), &server).await,
             "200",
             100_000,
         );
         for token in [&shifted_token, &wrong_rkey_token, &wrong_dct_token] {
             let response = get_request("/photos/k", token).send(server.address).await;
             assert_eq!(
-                outcome(&response),
+                status_code_and_rdma_reply(&response),
                 (500, "RDMATransferFailed".into(), None),
                 "{token}"
             );
         }
         client.send_command("close");
         assert_eq!(
-            outcome(
+            status_code_and_rdma_reply(
                 &get_request("/photos/k", &client.token)
                     .send(server.address)
                     .await
@@ -497,15 +514,15 @@ mod ethernet {
         );
         let other_client = Client::with_memory(&pattern(2, 5000));
         assert_served_over_rdma(
-            &send_ok(put_request("/photos/k", &other_client.token), &server).await,
+            &send_ok(rdma_put_request("/photos/k", &other_client.token), &server).await,
             "200",
             5000,
         );
         // The client's DC target does not respond if its DC key differs from the gateway's.
         let wrong_key_client = Client::start(b"hello", "0x1234");
         assert_eq!(
-            outcome(
-                &put_request("/photos/k", &wrong_key_client.token)
+            status_code_and_rdma_reply(
+                &rdma_put_request("/photos/k", &wrong_key_client.token)
                     .send(server.address)
                     .await
             )
@@ -519,7 +536,7 @@ mod ethernet {
         .await;
         assert_served_over_rdma(
             &send_ok(
-                put_request("/photos/k", &wrong_key_client.token),
+                rdma_put_request("/photos/k", &wrong_key_client.token),
                 &custom_key_server,
             )
             .await,
@@ -544,21 +561,25 @@ mod ethernet {
             Client::with_memory(&vec![0; 1 << 20]),
         );
         assert_served_over_rdma(
-            &send_ok(put_request("/photos/large", &stalled_client.token), &server).await,
+            &send_ok(
+                rdma_put_request("/photos/large", &stalled_client.token),
+                &server,
+            )
+            .await,
             "200",
             3 << 20,
         );
         stalled_client.send_command("stall");
         let (address, token) = (server.address, stalled_client.token.clone());
         let (stalled_put, stalled_get) = (
-            put_request("/photos/k", &token),
+            rdma_put_request("/photos/k", &token),
             get_request("/photos/large", &token),
         );
         let stalled_requests = tokio::spawn(async move {
             tokio::join!(stalled_put.send(address), stalled_get.send(address))
         });
         assert_served_over_rdma(
-            &send_ok(put_request("/photos/k", &sender.token), &server).await,
+            &send_ok(rdma_put_request("/photos/k", &sender.token), &server).await,
             "200",
             1 << 20,
         );
@@ -570,33 +591,37 @@ mod ethernet {
         assert!(receiver.read_memory() == pattern(2, 1 << 20));
         let (put_response, get_response) = stalled_requests.await.unwrap();
         assert_eq!(
-            outcome(&put_response),
+            status_code_and_rdma_reply(&put_response),
             (500, "RDMATransferFailed".into(), None)
         );
         assert_eq!(
-            outcome(&get_response),
+            status_code_and_rdma_reply(&get_response),
             (500, "RDMATransferFailed".into(), None)
         );
         assert!(read_over_http(&server, "/photos/k").await.unwrap() == pattern(2, 1 << 20));
         // When a client closes its HTTP connection, the gateway stops the transfer and frees the
         // transfer's buffers.
         wait_until_idle(&server).await;
-        let mut abandoned_stream = TcpStream::connect(address).unwrap();
-        abandoned_stream
+        let mut abandoned_connection = TcpStream::connect(address).unwrap();
+        abandoned_connection
             .write_all(
                 get_request("/photos/large", &token)
                     .request_head_text(address)
                     .as_bytes(),
             )
             .unwrap();
-        while server.tokens.used_bytes() == 0 {
+        while server.token_service.used_bytes() == 0 {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        drop(abandoned_stream);
+        drop(abandoned_connection);
         wait_until_idle(&server).await;
         stalled_client.send_command("go");
         assert_served_over_rdma(
-            &send_ok(put_request("/photos/k", &stalled_client.token), &server).await,
+            &send_ok(
+                rdma_put_request("/photos/k", &stalled_client.token),
+                &server,
+            )
+            .await,
             "200",
             3 << 20,
         );
@@ -615,7 +640,8 @@ mod ethernet {
             .collect();
         for _ in 0..3 {
             let puts = clients.iter().enumerate();
-            let puts = puts.map(|(i, client)| put_request(&format!("/photos/{i}"), &client.token));
+            let puts =
+                puts.map(|(i, client)| rdma_put_request(&format!("/photos/{i}"), &client.token));
             send_all_ok(&server, puts.collect()).await;
             // Each client reads its neighbour's object.
             let gets = clients.iter().enumerate();
@@ -641,8 +667,8 @@ mod ethernet {
         let client = Client::with_memory(b"hello");
         // This descriptor addresses its DC target by LID, as on InfiniBand, but the gateway's NIC
         // is on Ethernet.
-        let lid_token = client.token_with_field(3, "0005").replace(":1:", ":0:");
-        assert_declined(&server, &lid_token, "Ethernet").await;
+        let infiniband_token = client.token_with_field(3, "0005").replace(":1:", ":0:");
+        assert_declined(&server, &infiniband_token, "Ethernet").await;
         assert_declined(
             &server,
             &client.token_with_field(6, &"0".repeat(32)),
@@ -664,7 +690,7 @@ mod ethernet {
         )
         .await;
         assert_served_over_rdma(
-            &send_ok(put_request("/photos/k", &client.token), &server).await,
+            &send_ok(rdma_put_request("/photos/k", &client.token), &server).await,
             "200",
             5,
         );
@@ -685,7 +711,7 @@ mod infiniband {
         let client = Client::with_memory(b"hello");
         let token_without_gid = client.token_with_field(5, "0");
         assert_served_over_rdma(
-            &send_ok(put_request("/photos/k", &token_without_gid), &server).await,
+            &send_ok(rdma_put_request("/photos/k", &token_without_gid), &server).await,
             "200",
             5,
         );
@@ -757,7 +783,11 @@ mod cuobject {
                 let chunk_len: usize = size.parse().unwrap();
                 let response = match command {
                     "put" => {
-                        send_ok(put_request(&format!("/photos/{offset}"), token), server).await
+                        send_ok(
+                            rdma_put_request(&format!("/photos/{offset}"), token),
+                            server,
+                        )
+                        .await
                     }
                     _ => send_ok(get_request(&format!("/photos/{offset}"), token), server).await,
                 };

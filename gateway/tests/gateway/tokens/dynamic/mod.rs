@@ -15,7 +15,7 @@ use tempfile::TempDir;
 /// Environment variable with the path of the client program.
 const CLIENT_PATH_ENV: &str = "TENFOUR_DC_CLIENT";
 
-fn compile(output_path: &Path, arguments: &[&str]) {
+fn compile_c(output_path: &Path, arguments: &[&str]) {
     let source_dir = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/gateway/tokens/dynamic");
     let compiler = std::env::var("CC").unwrap_or_else(|_| "cc".to_owned());
     let common_flags = ["-std=gnu11", "-Wall", "-Wextra", "-Werror", "-O1", "-o"];
@@ -37,10 +37,10 @@ fn compile(output_path: &Path, arguments: &[&str]) {
 /// Runs the tests in the submodule `module` of [`card`], with a mock NIC of the given `nic_kind`.
 fn run_with_mock_nic(nic_kind: &str, module: &str) {
     let dir = TempDir::new().unwrap();
-    let path_in_dir = |name: &str| -> PathBuf { dir.path().join(name) };
-    let library = path_in_dir("libmlx5.so.1");
+    let temp_path = |name: &str| -> PathBuf { dir.path().join(name) };
+    let library = temp_path("libmlx5.so.1");
     let library_path = library.to_str().unwrap();
-    compile(
+    compile_c(
         &library,
         &[
             "-fPIC",
@@ -50,8 +50,8 @@ fn run_with_mock_nic(nic_kind: &str, module: &str) {
             "-lpthread",
         ],
     );
-    compile(&path_in_dir("client"), &["client.c", library_path]);
-    std::fs::write(path_in_dir("fabric"), "").unwrap();
+    compile_c(&temp_path("client"), &["client.c", library_path]);
+    std::fs::write(temp_path("fabric"), "").unwrap();
     let mut command = Command::new(std::env::current_exe().unwrap());
     command.args([
         "--ignored",
@@ -60,19 +60,22 @@ fn run_with_mock_nic(nic_kind: &str, module: &str) {
     ]);
     command
         .env("LD_PRELOAD", &library)
-        .env("TENFOUR_FABRIC", path_in_dir("fabric"))
+        .env("TENFOUR_FABRIC", temp_path("fabric"))
         .env("TENFOUR_CARD", nic_kind);
     let output = command
-        .env(CLIENT_PATH_ENV, path_in_dir("client"))
+        .env(CLIENT_PATH_ENV, temp_path("client"))
         .output()
         .unwrap();
     let (stdout, stderr) = (
         String::from_utf8_lossy(&output.stdout),
         String::from_utf8_lossy(&output.stderr),
     );
-    let ran_tests =
+    let at_least_one_test_passed =
         stdout.contains("test result: ok. ") && !stdout.contains("test result: ok. 0 passed");
-    assert!(output.status.success() && ran_tests, "{stdout}\n{stderr}");
+    assert!(
+        output.status.success() && at_least_one_test_passed,
+        "{stdout}\n{stderr}"
+    );
 }
 
 #[test]

@@ -22,20 +22,20 @@ pub struct Config {
     pub users: SharedMap<String, User>,
     /// The metadata group that owns each of the 1,024 key slots. Object keys are hashed to key
     /// slots.
-    pub slots: Vec<MetaGroupId>,
+    pub key_slot_owners: Vec<MetaGroupId>,
     /// Bucket settings by bucket id. A bucket with the default settings has no entry.
     pub settings: SharedMap<BucketId, Arc<BucketSettings>>,
     /// IAM users, groups, roles and policies.
     pub identities: Arc<Identities>,
     /// The split history of the metadata groups.
-    pub grouping: SplitHistory,
+    pub split_history: SplitHistory,
     /// Cache of values computed from this version of the config.
     #[serde(skip)]
-    pub memo: Memo,
+    pub version_cache: Memo,
     /// The latest results of [`Config::derive`]. Unlike `memo`, this cache is shared with later
     /// versions of the config, so that they can update those results incrementally.
     #[serde(skip)]
-    pub lineage: Arc<Memo>,
+    pub latest_derived_cache: Arc<Memo>,
 }
 
 /// Identifies an entry of the [`Config`]. These keys are stored in the change log, and config pages
@@ -112,7 +112,7 @@ impl Config {
         for entry in batch.entries {
             match entry {
                 ConfigEntry::Slots(slots, grouping) => {
-                    (self.slots, self.grouping) = (slots, grouping);
+                    (self.key_slot_owners, self.split_history) = (slots, grouping);
                 }
                 ConfigEntry::Bucket(name, bucket) => self.buckets.set(name, bucket),
                 ConfigEntry::Settings(bucket, settings) => self.settings.set(bucket, settings),
@@ -122,7 +122,7 @@ impl Config {
         }
         Self {
             version: batch.version,
-            memo: Memo::default(),
+            version_cache: Memo::default(),
             ..self
         }
     }
@@ -137,17 +137,19 @@ impl Config {
         &self,
         update_value: impl FnOnce(&Arc<T>, &Config) -> Arc<T>,
     ) -> Arc<T> {
-        self.memo.get_or_init_shared(|| {
-            let latest_derived = self.lineage.get_or_init(LatestDerived::<T>::default);
+        self.version_cache.get_or_init_shared(|| {
+            let latest_derived = self
+                .latest_derived_cache
+                .get_or_init(LatestDerived::<T>::default);
             // Concurrent callers wait for this lock, and then find that the value is already up to
             // date.
             let mut latest_derived = latest_derived.lock();
             let value = update_value(&latest_derived.1, &latest_derived.0);
-            // Store the config without its `lineage` field, which would otherwise form a reference
+            // Store the config without its `latest_derived_cache` field, which would otherwise form a reference
             // cycle.
             *latest_derived = (
                 Self {
-                    lineage: Arc::default(),
+                    latest_derived_cache: Arc::default(),
                     ..self.clone()
                 },
                 Arc::clone(&value),
@@ -174,8 +176,8 @@ impl Config {
     /// Returns the buckets whose settings include a document with this name, such as a quota. For
     /// [`BucketSettings::OBJECT_LOCK`], returns the buckets with Object Lock enabled.
     pub fn buckets_with_document(&self, document_name: &str) -> SharedMap<BucketId, ()> {
-        let index = self.derive(|index: &Arc<DocumentIndex>, previous_config| {
-            let mut index = DocumentIndex::clone(index);
+        let index = self.derive(|index: &Arc<BucketsByDocumentName>, previous_config| {
+            let mut index = BucketsByDocumentName::clone(index);
             for (bucket, old_settings, new_settings) in
                 previous_config.settings.diff(&self.settings)
             {
@@ -225,7 +227,7 @@ struct BucketIndex {
 }
 
 #[derive(Clone, Default)]
-struct DocumentIndex(NamedSets<BucketId>);
+struct BucketsByDocumentName(NamedSets<BucketId>);
 
 fn set_membership<T: Ord>(sets: &mut NamedSets<T>, name: &str, member: T, is_member: bool) {
     let Some(set) = sets.get_mut(name) else {

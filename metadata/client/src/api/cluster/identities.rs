@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use tenfour_types::SharedMap;
 
 /// Maximum size of one IAM document.
-pub const IDENTITY_BYTES_MAX: usize = 256 << 10;
+pub const IAM_DOCUMENT_BYTES_MAX: usize = 256 << 10;
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Identities {
@@ -21,7 +21,7 @@ pub struct Identities {
 pub struct IdentityChange {
     /// The revision that the change is based on. The change is rejected if there is a newer
     /// revision.
-    pub revision: u64,
+    pub expected_revision: u64,
     /// The documents to write, as (name, text). A text of `None` removes the document.
     pub documents: Vec<(String, Option<String>)>,
     /// Access keys to create or update.

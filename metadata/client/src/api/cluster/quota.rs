@@ -20,23 +20,23 @@ pub struct Quota {
 }
 
 impl Quota {
-    pub const BUCKET_DOCUMENT: &str = DOCUMENT_NAME;
+    pub const BUCKET_DOCUMENT_NAME: &str = DOCUMENT_NAME;
 
-    pub fn user_document(access_key: &str) -> String {
+    pub fn user_document_name(access_key: &str) -> String {
         format!("{DOCUMENT_NAME}/{access_key}")
     }
 
     pub fn from_settings(settings: &BucketSettings) -> Self {
         settings
             .documents
-            .get(Self::BUCKET_DOCUMENT)
+            .get(Self::BUCKET_DOCUMENT_NAME)
             .map(|text| Self::parse(text))
             .unwrap_or_default()
     }
 
     /// Returns all user quotas, with their access keys.
     pub fn user_quotas(identities: &Identities) -> impl Iterator<Item = (&str, Self)> {
-        let documents = identities.documents.range(Self::user_document("")..);
+        let documents = identities.documents.range(Self::user_document_name("")..);
         documents.map_while(|(name, text)| {
             Some((
                 name.strip_prefix(DOCUMENT_NAME)?.strip_prefix('/')?,

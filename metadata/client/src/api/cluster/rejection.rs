@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use tenfour_types::limits::{
-    ACCESS_KEY_BYTES_MAX, BUCKET_ALLOWANCE_BYTES, BUCKET_SETTINGS_BYTES_MAX,
+    ACCESS_KEY_BYTES_MAX, BUCKET_SETTINGS_BYTES_MAX, BUCKET_SETTINGS_EXEMPT_BYTES,
 };
 use tenfour_types::{DiskId, MetaGroupId, NodeId};
 use thiserror::Error;
@@ -21,7 +21,7 @@ pub enum ClusterRejection {
     /// The deletion attempt that the command refers to is over: the bucket was reopened, or a later
     /// attempt has started.
     #[error("this attempt to delete the bucket was cancelled or superseded")]
-    NotClosing,
+    DeletionAttemptSuperseded,
     #[error("the bucket is not empty")]
     BucketNotEmpty,
     /// The user's bucket limit, or the cluster's limit on buckets and users, has been reached.
@@ -37,7 +37,7 @@ pub enum ClusterRejection {
     NoSuchLease,
     /// The disk is unknown, or belongs to another node.
     #[error("disk {0} is unknown, or belongs to another node")]
-    DiskRejected(DiskId),
+    UnknownOrForeignDisk(DiskId),
     #[error("placement groups already exist")]
     PlacementGroupsExist,
     #[error("no disks are registered in the cluster")]
@@ -73,7 +73,7 @@ pub enum ClusterRejection {
         "a node or disk with this id was removed from the cluster, and ids are never reused; use \
          new ids and empty directories"
     )]
-    WasRemoved,
+    IdWasRemoved,
     /// The command was based on a stale map.
     #[error("the cluster map changed after this command was prepared; try again")]
     StaleMap,
@@ -82,7 +82,7 @@ pub enum ClusterRejection {
     #[error("object lock requires versioning; enable versioning first")]
     VersioningOff,
     #[error("bucket settings are limited to {} KiB per bucket, and to 3 MiB for all buckets and users \
-         together", super::SETTING_BYTES_MAX >> 10)]
+         together", super::LEGACY_BUCKET_SETTINGS_BYTES_MAX >> 10)]
     SettingTooLong,
     #[error("users, groups, roles or policies were changed concurrently; try again")]
     IdentitiesChanged,
@@ -119,11 +119,11 @@ pub enum ClusterRejection {
         "the buckets of this owner are limited to {} MiB of lifecycle, notification, CORS and tag \
          settings in total, not counting the first {} KiB of each bucket; remove rules from one of the owner's other buckets",
         .limit_bytes >> 20,
-        BUCKET_ALLOWANCE_BYTES >> 10
+        BUCKET_SETTINGS_EXEMPT_BYTES >> 10
     )]
     OwnerSettingsFull { limit_bytes: u64 },
     /// An IAM document or access key exceeds its size limit.
-    #[error("a user, group, role or policy is limited to {} KiB, including whitespace", super::IDENTITY_BYTES_MAX >> 10)]
+    #[error("a user, group, role or policy is limited to {} KiB, including whitespace", super::IAM_DOCUMENT_BYTES_MAX >> 10)]
     IdentityTooLarge,
     #[error(
         "the number of node losses that stripes must survive has to be between 1 and {}",

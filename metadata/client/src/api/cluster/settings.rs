@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use tenfour_types::{RetentionMode, Versioning};
 
 /// Limit on the total size of a bucket's documents while the cluster feature level is below 4.
-pub const SETTING_BYTES_MAX: usize = 256 << 10;
+pub const LEGACY_BUCKET_SETTINGS_BYTES_MAX: usize = 256 << 10;
 
 /// The documents that count against the size limits of a bucket and its owner. Other documents,
 /// such as the bucket policy, do not count, so that an administrator can still restrict access to a

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tenfour_types::{ConfigVersion, MetaGroupId};
 
 /// Maximum number of metadata groups, not counting group 0.
-pub const INDEX_GROUPS_MAX: u16 = 64;
+pub const METADATA_GROUPS_MAX: u16 = 64;
 
 /// Default object count above which a group is split automatically.
 pub const SPLIT_THRESHOLD_OBJECTS_DEFAULT: u64 = 20_000_000;

@@ -82,7 +82,7 @@ impl Filter {
 
 /// A request to queue the versions that a bucket already has.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Scan {
+pub struct ExistingVersionScan {
     /// A metadata group restarts its scan when the id changes. Never 0.
     pub id: u64,
     /// Highest priority first.
@@ -103,7 +103,10 @@ pub enum QueueChange {
     /// Queues the next batch of existing versions. The command's config version must equal the
     /// group's. The group then already rejects writes that were authorized before the replication
     /// rules existed, which the scan could otherwise miss.
-    Scan { scan: Scan, now_ms: u64 },
+    Scan {
+        scan: ExistingVersionScan,
+        now_ms: u64,
+    },
     /// Records why the destination is not accepting versions; empty once it is.
     SetError(String),
     /// Removes the next batch of tasks of a bucket that is no longer replicated. Requires the
@@ -211,7 +214,7 @@ pub struct ReplicationBacklog {
     pub failed: TaskCount,
     /// Why the destination is not accepting versions; empty if it is.
     pub error: String,
-    /// The id of the latest [`Scan`]; 0 before the first.
+    /// The id of the latest [`ExistingVersionScan`]; 0 before the first.
     pub scan_id: u64,
     /// The last version that the scan has visited; `None` once it has finished.
     pub scan_cursor: Option<(String, VersionId)>,

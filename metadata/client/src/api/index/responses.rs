@@ -52,7 +52,7 @@ pub enum IndexResponse {
     /// `None` if nothing is waiting to be released.
     PendingRelease(Option<PendingRelease>),
     /// `None` until the secondary index is complete.
-    StripesAt(Option<StripePage<StripeRow>>),
+    StripesMatching(Option<StripePage<StripeRow>>),
     /// `None` until the secondary index is complete.
     StripeIds(Option<StripePage<(StripeId, PlacementGroupId)>>),
     Versions(VersionPage),
@@ -181,7 +181,7 @@ pub enum ListEntry {
     /// A common prefix, including the delimiter.
     CommonPrefix(String),
     /// An object with an explicit storage class.
-    ObjectInClass {
+    ObjectWithStorageClass {
         key: String,
         size: u64,
         etag: ETag,
@@ -195,7 +195,7 @@ pub enum ListEntry {
 impl ListEntry {
     pub fn sort_key(&self) -> &str {
         match self {
-            Self::Object { key, .. } | Self::ObjectInClass { key, .. } => key,
+            Self::Object { key, .. } | Self::ObjectWithStorageClass { key, .. } => key,
             Self::CommonPrefix(prefix) => prefix,
         }
     }

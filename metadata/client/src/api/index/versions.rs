@@ -132,12 +132,12 @@ pub struct Event {
 pub struct EventPage {
     pub events: Vec<Event>,
     /// The backlog of each event target, by target name.
-    pub backlogs: BTreeMap<String, Backlog>,
+    pub backlogs: BTreeMap<String, EventBacklog>,
 }
 
 /// One metadata group's undelivered events for one event target.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Backlog {
+pub struct EventBacklog {
     /// Number of pending events.
     pub pending: u64,
     /// Number of events dropped because the backlog was full, or the target rejected them

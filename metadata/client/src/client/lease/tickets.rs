@@ -104,7 +104,7 @@ impl Drop for StripeTicket {
 pub struct ReadTicket {
     pub(super) number: u64,
     pub(super) group: MetaGroupId,
-    pub(super) applied: u64,
+    pub(super) pinned_log_index: u64,
     pub(super) lease: Lease,
 }
 
@@ -116,11 +116,11 @@ impl ReadTicket {
 
     /// Pins the given group and log index, which come from the response, and unpins the previous
     /// ones.
-    pub(super) fn move_to(&mut self, group: MetaGroupId, log_index: u64) {
+    pub(super) fn repin(&mut self, group: MetaGroupId, log_index: u64) {
         let mut state = self.lease.shared.state.lock();
         state.group(group).pin(log_index);
-        state.group(self.group).unpin(self.applied);
-        (self.group, self.applied) = (group, log_index);
+        state.group(self.group).unpin(self.pinned_log_index);
+        (self.group, self.pinned_log_index) = (group, log_index);
     }
 }
 
@@ -131,7 +131,7 @@ impl Clone for ReadTicket {
         let Self {
             number,
             group,
-            applied,
+            pinned_log_index: applied,
             lease,
         } = self;
         let mut state = lease.shared.state.lock();
@@ -141,7 +141,7 @@ impl Clone for ReadTicket {
         Self {
             number: *number,
             group: *group,
-            applied: *applied,
+            pinned_log_index: *applied,
             lease: lease.clone(),
         }
     }
@@ -151,7 +151,7 @@ impl Drop for ReadTicket {
     fn drop(&mut self) {
         let mut state = self.lease.shared.state.lock();
         state.reads.release(self.number);
-        state.group(self.group).unpin(self.applied);
+        state.group(self.group).unpin(self.pinned_log_index);
         state.has_new_decisions = true;
     }
 }

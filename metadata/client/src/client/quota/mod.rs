@@ -13,7 +13,7 @@ use crate::api::index::{
     VersionedIndexResponse,
 };
 use crate::client::{Metadata, MetadataError, invalid_response};
-use plan::{GroupQuota, Step};
+use plan::{Step, UsageAndShare};
 use std::time::Duration;
 use tenfour_types::{BucketId, MetaGroupId, Scaled as _};
 
@@ -40,7 +40,7 @@ pub enum QuotaCheck {
 }
 
 /// A bucket's quota share and usage in each group.
-struct Allocation {
+struct QuotaAllocation {
     groups: Vec<(MetaGroupId, BucketUsage)>,
     /// The highest allocation revision that any group reports.
     revision: u64,
@@ -48,7 +48,7 @@ struct Allocation {
     is_converged: bool,
 }
 
-impl Allocation {
+impl QuotaAllocation {
     fn new(usages_by_group: Vec<(MetaGroupId, Vec<BucketUsage>)>) -> Self {
         let first_usage = |(group, usage): (MetaGroupId, Vec<BucketUsage>)| {
             (group, usage.first().copied().unwrap_or_default())
@@ -115,13 +115,13 @@ impl Metadata {
     async fn latest_allocation(
         &self,
         bucket: BucketId,
-    ) -> Result<Option<Allocation>, MetadataError> {
+    ) -> Result<Option<QuotaAllocation>, MetadataError> {
         let mut total_backoff = Duration::ZERO;
         loop {
             let Some(usages_by_group) = self.usage_by_group(&[bucket]).await? else {
                 return Ok(None);
             };
-            let allocation = Allocation::new(usages_by_group);
+            let allocation = QuotaAllocation::new(usages_by_group);
             if allocation.is_converged || total_backoff >= CONVERGENCE_TIMEOUT {
                 return Ok(Some(allocation));
             }
@@ -146,7 +146,7 @@ impl Metadata {
             let Some(allocation) = self.latest_allocation(bucket).await? else {
                 return Ok(QuotaCheck::NotCounted);
             };
-            let Allocation {
+            let QuotaAllocation {
                 groups,
                 revision,
                 is_converged,
@@ -173,38 +173,41 @@ impl Metadata {
                 .iter()
                 .position(|(group, _)| *group == requesting_group)
                 .unwrap_or(0);
-            let plan_step = |quota, select_quota: fn(&BucketUsage) -> GroupQuota, needed_amount| {
-                let group_quotas: Vec<GroupQuota> = groups
-                    .iter()
-                    .map(|(_, usage)| select_quota(usage))
-                    .collect();
-                plan::next_step(
-                    quota,
-                    &group_quotas,
-                    (requesting_group_index, needed_amount),
-                )
-            };
-            let object_quota = |usage: &BucketUsage| GroupQuota {
+            let next_step_for_resource =
+                |quota, select_quota: fn(&BucketUsage) -> UsageAndShare, needed_amount| {
+                    let group_quotas: Vec<UsageAndShare> = groups
+                        .iter()
+                        .map(|(_, usage)| select_quota(usage))
+                        .collect();
+                    plan::next_step(
+                        quota,
+                        &group_quotas,
+                        (requesting_group_index, needed_amount),
+                    )
+                };
+            let object_quota = |usage: &BucketUsage| UsageAndShare {
                 used: usage.used.objects,
                 share: usage.share.objects,
             };
-            let byte_quota = |usage: &BucketUsage| GroupQuota {
+            let byte_quota = |usage: &BucketUsage| UsageAndShare {
                 used: usage.used.bytes,
                 share: usage.share.bytes,
             };
             let steps = (
-                plan_step(quota.objects, object_quota, extra_usage_needed.objects),
-                plan_step(quota.bytes, byte_quota, extra_usage_needed.bytes),
+                next_step_for_resource(quota.objects, object_quota, extra_usage_needed.objects),
+                next_step_for_resource(quota.bytes, byte_quota, extra_usage_needed.bytes),
             );
             let (objects_step, bytes_step) = match steps {
-                (Step::Full, _) | (_, Step::Full) => return Ok(QuotaCheck::Full(total_usage)),
+                (Step::InsufficientQuota, _) | (_, Step::InsufficientQuota) => {
+                    return Ok(QuotaCheck::Full(total_usage));
+                }
                 (Step::Settled, Step::Settled) => return Ok(QuotaCheck::Available(total_usage)),
                 steps => steps,
             };
             let share_after_step =
                 |step: &Step, index: usize, current_share: Option<u64>| match step {
-                    Step::Allocate(shares) => shares.get(index).copied().flatten(),
-                    Step::Settled | Step::Full => current_share,
+                    Step::SetShares(shares) => shares.get(index).copied().flatten(),
+                    Step::Settled | Step::InsufficientQuota => current_share,
                 };
             let shares = groups.iter().enumerate().map(|(index, (group, usage))| {
                 let QuotaShare {

@@ -8,7 +8,7 @@
 
 /// One group's usage and share.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(super) struct GroupQuota {
+pub(super) struct UsageAndShare {
     pub(super) used: u64,
     /// The maximum number of objects or bytes that the group may store; `None` means no limit.
     pub(super) share: Option<u64>,
@@ -20,12 +20,12 @@ pub(super) enum Step {
     /// The shares need no change.
     Settled,
     /// Set these shares, and then read the usage again.
-    Allocate(Vec<Option<u64>>),
+    SetShares(Vec<Option<u64>>),
     /// The unused quota is smaller than the requested amount.
-    Full,
+    InsufficientQuota,
 }
 
-fn sum(values: impl Iterator<Item = u64>) -> u64 {
+fn saturating_sum(values: impl Iterator<Item = u64>) -> u64 {
     values.fold(0, u64::saturating_add)
 }
 
@@ -33,7 +33,7 @@ fn sum(values: impl Iterator<Item = u64>) -> u64 {
 /// objects or bytes.
 pub(super) fn next_step(
     quota: Option<u64>,
-    group_quotas: &[GroupQuota],
+    group_quotas: &[UsageAndShare],
     (group_index, amount): (usize, u64),
 ) -> Step {
     let Some(quota) = quota else {
@@ -43,21 +43,23 @@ pub(super) fn next_step(
         return if is_unlimited {
             Step::Settled
         } else {
-            Step::Allocate(vec![None; group_quotas.len()])
+            Step::SetShares(vec![None; group_quotas.len()])
         };
     };
-    let unused_quota =
-        quota.saturating_sub(sum(group_quotas.iter().map(|group_quota| group_quota.used)));
+    let unused_quota = quota.saturating_sub(saturating_sum(
+        group_quotas.iter().map(|group_quota| group_quota.used),
+    ));
     if amount > unused_quota {
-        return Step::Full;
+        return Step::InsufficientQuota;
     }
     let group_count = group_quotas.len().max(1) as u64;
     let all_groups_have_shares = group_quotas
         .iter()
         .all(|group_quota| group_quota.share.is_some());
-    let capacity = |group_quota: &GroupQuota| group_quota.share.unwrap_or(0).max(group_quota.used);
+    let capacity =
+        |group_quota: &UsageAndShare| group_quota.share.unwrap_or(0).max(group_quota.used);
     let unallocated_quota = quota
-        .checked_sub(sum(group_quotas.iter().map(capacity)))
+        .checked_sub(saturating_sum(group_quotas.iter().map(capacity)))
         .filter(|_| all_groups_have_shares);
     let headroom = group_quotas
         .get(group_index)
@@ -65,8 +67,8 @@ pub(super) fn next_step(
             capacity(group_quota) - group_quota.used
         });
     let shortfall = amount.saturating_sub(headroom);
-    let allocate_shares = |share_for: &dyn Fn(usize, &GroupQuota) -> u64| {
-        Step::Allocate(
+    let allocate_shares = |share_for: &dyn Fn(usize, &UsageAndShare) -> u64| {
+        Step::SetShares(
             group_quotas
                 .iter()
                 .enumerate()
@@ -119,7 +121,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn capacity(group_quota: &GroupQuota) -> u64 {
+    fn capacity(group_quota: &UsageAndShare) -> u64 {
         group_quota
             .share
             .map_or(u64::MAX, |share| share.max(group_quota.used))
@@ -129,14 +131,14 @@ mod tests {
     /// request was satisfied.
     fn run_until_settled(
         quota: Option<u64>,
-        group_quotas: &mut [GroupQuota],
+        group_quotas: &mut [UsageAndShare],
         request: (usize, u64),
     ) -> (usize, bool) {
         for step_count in 0..5 {
             match next_step(quota, group_quotas, request) {
                 Step::Settled => return (step_count, true),
-                Step::Full => return (step_count, false),
-                Step::Allocate(shares) => {
+                Step::InsufficientQuota => return (step_count, false),
+                Step::SetShares(shares) => {
                     group_quotas
                         .iter_mut()
                         .zip(shares)
@@ -149,7 +151,7 @@ mod tests {
 
     #[test]
     fn one_group_can_get_all_remaining_quota() {
-        let mut group_quotas = [GroupQuota::default(); 4];
+        let mut group_quotas = [UsageAndShare::default(); 4];
         assert_eq!(
             run_until_settled(Some(100), &mut group_quotas, (0, 0)),
             (1, true)
@@ -183,7 +185,7 @@ mod tests {
 
     #[test]
     fn over_quota_bucket_rejects_writes_until_usage_drops() {
-        let mut group_quotas = [GroupQuota {
+        let mut group_quotas = [UsageAndShare {
             used: 60,
             share: None,
         }; 2];
@@ -226,7 +228,7 @@ mod tests {
     }
 
     /// Applies a write as the state machine does: only if it fits into the group's share.
-    fn store(group_quotas: &mut [GroupQuota], group: usize, bytes: u64) {
+    fn write_if_within_share(group_quotas: &mut [UsageAndShare], group: usize, bytes: u64) {
         let group_quota = &mut group_quotas[group];
         if group_quota
             .share
@@ -239,12 +241,12 @@ mod tests {
     proptest! {
         #[test]
         fn total_usage_never_exceeds_quota(events in events()) {
-            let (mut quota, mut quotas_by_group) = (100, [GroupQuota::default(); 3]);
+            let (mut quota, mut quotas_by_group) = (100, [UsageAndShare::default(); 3]);
             run_until_settled(Some(quota), &mut quotas_by_group, (0, 0));
             for event in events {
-                let used_before = sum(quotas_by_group.iter().map(|part| part.used));
+                let used_before = saturating_sum(quotas_by_group.iter().map(|part| part.used));
                 match event {
-                    Event::Store(group, bytes) => store(&mut quotas_by_group, group, bytes),
+                    Event::Store(group, bytes) => write_if_within_share(&mut quotas_by_group, group, bytes),
                     Event::Remove(group, bytes) => quotas_by_group[group].used = quotas_by_group[group].used.saturating_sub(bytes),
                     Event::SetQuota(new_quota) => {
                         quota = new_quota;
@@ -253,23 +255,23 @@ mod tests {
                     Event::Allocate(group, needed_bytes, concurrent_writes) => {
                         for (writing_group, bytes) in concurrent_writes {
                             let snapshot = quotas_by_group;
-                            store(&mut quotas_by_group, writing_group, bytes);
-                            if let Step::Allocate(shares) = next_step(Some(quota), &snapshot, (group, needed_bytes)) {
+                            write_if_within_share(&mut quotas_by_group, writing_group, bytes);
+                            if let Step::SetShares(shares) = next_step(Some(quota), &snapshot, (group, needed_bytes)) {
                                 quotas_by_group.iter_mut().zip(shares).for_each(|(part, share)| part.share = share);
                             }
                         }
-                        let used = sum(quotas_by_group.iter().map(|part| part.used));
+                        let used = saturating_sum(quotas_by_group.iter().map(|part| part.used));
                         let (_, has_capacity) = run_until_settled(Some(quota), &mut quotas_by_group, (group, needed_bytes));
                         prop_assert_eq!(has_capacity, needed_bytes == 0 || used + needed_bytes <= quota);
                         if has_capacity && needed_bytes > 0 {
-                            store(&mut quotas_by_group, group, needed_bytes);
-                            prop_assert_eq!(sum(quotas_by_group.iter().map(|part| part.used)), used + needed_bytes);
+                            write_if_within_share(&mut quotas_by_group, group, needed_bytes);
+                            prop_assert_eq!(saturating_sum(quotas_by_group.iter().map(|part| part.used)), used + needed_bytes);
                         }
                     }
                 }
-                let used = sum(quotas_by_group.iter().map(|part| part.used));
+                let used = saturating_sum(quotas_by_group.iter().map(|part| part.used));
                 prop_assert!(used <= quota.max(used_before), "{} of {}: {:?}", used, quota, quotas_by_group);
-                prop_assert!(sum(quotas_by_group.iter().map(capacity)) <= quota.max(used), "{:?}", quotas_by_group);
+                prop_assert!(saturating_sum(quotas_by_group.iter().map(capacity)) <= quota.max(used), "{:?}", quotas_by_group);
             }
         }
     }

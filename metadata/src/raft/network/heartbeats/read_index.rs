@@ -21,7 +21,7 @@
 //! check.
 
 use super::{GroupLiveness, PeerLinkList, has_majority, has_stable_membership, is_leader};
-use crate::raft::network::encode;
+use crate::raft::network::postcard_encoder;
 use crate::raft_types::{Replica, Vote};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -82,7 +82,7 @@ impl GroupLiveness {
         (own_id, membership): (u64, &Membership<u64, Replica>),
         peers: &PeerLinkList,
     ) -> bool {
-        let last_majority = self.last_read_majority.lock().clone();
+        let last_majority = self.last_read_index_quorum.lock().clone();
         let (preferred_peers, mut other_peers): (Vec<_>, Vec<_>) =
             peers.iter().partition(|(id, _)| last_majority.contains(id));
         let mut probes = FuturesUnordered::new();
@@ -109,22 +109,27 @@ impl GroupLiveness {
                 }
             }
         }
-        *self.last_read_majority.lock() = confirmed_ids;
+        *self.last_read_index_quorum.lock() = confirmed_ids;
         true
     }
 
     /// Returns the peer's id if it confirms that it follows `vote`.
     async fn probe_follower(&self, vote: Vote, id: u64, link: &Link) -> Option<u64> {
         let connection = link
-            .connection()
+            .get_or_connect()
             .await
             .ok()
             .filter(|connection| connection.max_feature_level >= GROUP_HEARTBEATS_LEVEL)?;
         let (group, probe_timeout) = (self.network.group, self.heartbeat_interval);
         let response = connection
-            .request_with_timeout(probe_timeout, Kind::ConfirmLeader, group, encode(&vote))
+            .request_with_timeout(
+                probe_timeout,
+                Kind::ConfirmLeader,
+                group,
+                postcard_encoder(&vote),
+            )
             .await
             .ok()?;
-        (response.kind == Kind::Done && response.decode() == Some(true)).then_some(id)
+        (response.kind == Kind::Success && response.decode() == Some(true)).then_some(id)
     }
 }

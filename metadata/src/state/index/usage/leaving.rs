@@ -6,26 +6,26 @@
 //! far.
 
 use super::{
-    CountProgress, UsageByBucket, UsageRow, count_uploads, count_versions, load_progress,
-    successor_key,
+    UsageBackfillProgress, UsageByBucket, UsageRow, load_progress_by_tag, successor_key,
+    sum_upload_usage, sum_version_usage,
 };
-use crate::state::index::IndexTxn;
+use crate::state::index::ObjectGroupTxn;
 use crate::state::index::slots::LeavingKeys;
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Space, Table, TableError, TableMut};
 use tenfour_metadata_client::api::index::{
-    BucketUsage, IndexDone, IndexReply, QuotaShare, STRIPES_MAX, Usage,
+    BucketUsage, IndexReply, IndexSuccess, QuotaShare, STRIPES_MAX, Usage,
 };
 use tenfour_types::BucketId;
 
-fn load_count_progress(table: &dyn Table) -> Result<Option<CountProgress>, TableError> {
-    load_progress(table, tag::LEAVING_COUNT_PROGRESS)
+fn load_count_progress(table: &dyn Table) -> Result<Option<UsageBackfillProgress>, TableError> {
+    load_progress_by_tag(table, tag::LEAVING_COUNT_PROGRESS)
 }
 
 /// Whether all rows of the leaving keys have been counted.
 pub(in crate::state::index) fn is_counted(table: &dyn Table) -> Result<bool, TableError> {
-    Ok(load_count_progress(table)? == Some(CountProgress::All))
+    Ok(load_count_progress(table)? == Some(UsageBackfillProgress::All))
 }
 
 /// Starts counting the usage of the leaving keys, from zero.
@@ -35,7 +35,7 @@ pub(in crate::state::index) fn start(table: &mut dyn TableMut) -> Result<(), Tab
         table,
         Space::State,
         keys::state(tag::LEAVING_COUNT_PROGRESS),
-        &CountProgress::Versions(Vec::new()),
+        &UsageBackfillProgress::Versions(Vec::new()),
     )
 }
 
@@ -115,7 +115,7 @@ pub(super) fn record_change(
 }
 
 /// Records that a version moved to another row key.
-pub(super) fn record_move(
+pub(super) fn record_row_key_change(
     table: &mut dyn TableMut,
     bucket: BucketId,
     [old_key, new_key]: [&[u8]; 2],
@@ -146,7 +146,7 @@ pub(super) fn record_move(
 
 /// Adds the next batch of existing rows to the usage of the leaving keys.
 pub(in crate::state::index) fn backfill(
-    txn: &mut IndexTxn<'_>,
+    txn: &mut ObjectGroupTxn<'_>,
     limit: u32,
 ) -> Result<IndexReply, TableError> {
     let limit = (limit as usize).clamp(1, STRIPES_MAX);
@@ -154,17 +154,17 @@ pub(in crate::state::index) fn backfill(
         LeavingKeys::load(txn.table)?,
         load_count_progress(txn.table)?,
     ) else {
-        return Ok(Ok(IndexDone::Done));
+        return Ok(Ok(IndexSuccess::Done));
     };
     let filter = |row: UsageRow<'_>| is_leaving(&leaving_keys, row);
-    let (batch_usage, new_progress): (UsageByBucket, CountProgress) = match progress {
-        CountProgress::Versions(last_key) => {
-            count_versions(txn.table, &successor_key(last_key), limit, &filter)?
+    let (batch_usage, new_progress): (UsageByBucket, UsageBackfillProgress) = match progress {
+        UsageBackfillProgress::Versions(last_key) => {
+            sum_version_usage(txn.table, &successor_key(last_key), limit, &filter)?
         }
-        CountProgress::Uploads(last_key) => {
-            count_uploads(txn.table, &successor_key(last_key), limit, &filter)?
+        UsageBackfillProgress::Uploads(last_key) => {
+            sum_upload_usage(txn.table, &successor_key(last_key), limit, &filter)?
         }
-        CountProgress::All => return Ok(Ok(IndexDone::Done)),
+        UsageBackfillProgress::All => return Ok(Ok(IndexSuccess::Done)),
     };
     for (bucket, usage) in batch_usage {
         adjust_usage(txn.table, bucket, Usage::default(), usage)?;
@@ -175,7 +175,7 @@ pub(in crate::state::index) fn backfill(
         keys::state(tag::LEAVING_COUNT_PROGRESS),
         &new_progress,
     )?;
-    Ok(Ok(IndexDone::Done))
+    Ok(Ok(IndexSuccess::Done))
 }
 
 /// Subtracts the leaving keys' usage from the parent's usage, and stores the child's usage and
@@ -257,7 +257,9 @@ pub(in crate::state::index) fn adopt_child_usage(
 
 /// Restarts the group's whole usage count from zero. Needed after a split whose leaving keys were
 /// not counted in advance.
-pub(in crate::state::index) fn recount(table: &mut dyn TableMut) -> Result<(), TableError> {
+pub(in crate::state::index) fn restart_usage_backfill(
+    table: &mut dyn TableMut,
+) -> Result<(), TableError> {
     clear(table)?;
     for (bucket, stored_usage) in super::load_all_usage(table, tag::USAGE)? {
         super::save(
@@ -272,8 +274,8 @@ pub(in crate::state::index) fn recount(table: &mut dyn TableMut) -> Result<(), T
     rows::put(
         table,
         Space::State,
-        keys::state(tag::COUNT_PROGRESS),
-        &CountProgress::Versions(Vec::new()),
+        keys::state(tag::USAGE_BACKFILL_PROGRESS),
+        &UsageBackfillProgress::Versions(Vec::new()),
     )
 }
 

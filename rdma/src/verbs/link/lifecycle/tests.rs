@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
-async fn idle_end_detects_loss_of_peer_host() {
+async fn idle_connection_detects_loss_of_peer_host() {
     TimeScale::try_from(8.0).unwrap().set_for_process();
     let key = ClusterKey::generate();
     let open_domain = |name, operation_timeout| {
@@ -70,8 +70,8 @@ async fn idle_end_detects_loss_of_peer_host() {
         .grant_write(buffer, 0..4096, WHILE_CONNECTED)
         .unwrap();
     // Simulate a power failure: the server sends no disconnect and stops responding.
-    link.device.links.remove(link.number);
-    link.queue_pair.destroy();
+    link.device.completion_handlers.remove(link.number);
+    link.device_qp.destroy();
     timeout(Duration::from_secs(300), client_connection.closed())
         .await
         .expect("the client should detect the loss of its peer");

@@ -60,7 +60,7 @@ fn filled_buffer(domain: &Domain, fill_byte: u8) -> Buffer {
 
 /// Mimics a PUT and a GET: one end grants access, the other writes and reads, and the grants are
 /// revoked.
-async fn transfer(
+async fn grant_write_and_read(
     [local_domain, remote_domain]: &[Domain; 2],
     [local_end, remote_end]: &[Connection; 2],
     fill_byte: u8,
@@ -103,14 +103,17 @@ async fn transfers_issue_no_firmware_commands() {
     EMULATE_HARDWARE.store(true, Ordering::Relaxed);
     let (domains, connections) = connect(Tunables::default()).await;
     EMULATE_HARDWARE.store(false, Ordering::Relaxed);
-    transfer(&domains, &connections, 1).await;
+    grant_write_and_read(&domains, &connections, 1).await;
     let initial_command_count = FIRMWARE_COMMAND_COUNT.load(Ordering::Relaxed);
     // Run more transfers than a window has distinct keys (256), so that the keys wrap around.
     for round in 0..=600_u32 {
         let time_limit = Duration::from_secs(60);
-        timeout(time_limit, transfer(&domains, &connections, round as u8))
-            .await
-            .expect("transfer timed out");
+        timeout(
+            time_limit,
+            grant_write_and_read(&domains, &connections, round as u8),
+        )
+        .await
+        .expect("transfer timed out");
     }
     assert_eq!(
         FIRMWARE_COMMAND_COUNT.load(Ordering::Relaxed),
@@ -128,7 +131,7 @@ async fn transfers_issue_no_firmware_commands() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
-async fn old_key_cannot_access_next_grant() {
+async fn revoked_key_cannot_access_later_grants() {
     let (domains, [local_end, remote_end]) = connect(Tunables::default()).await;
     let old_grant = local_end
         .grant_write(
@@ -184,7 +187,7 @@ async fn both_ends_use_traffic_class_of_connecting_end() {
             let Link::Verbs(link) = connection.link() else {
                 panic!("expected a verbs link")
             };
-            assert_eq!(link.queue_pair.traffic_class(), traffic_class);
+            assert_eq!(link.device_qp.traffic_class(), traffic_class);
         }
     }
 }
