@@ -103,7 +103,7 @@ fn stripe(map: &ClusterMap, group: PlacementGroupId) -> StripeRow {
     }
 }
 
-/// Checks that `rebalance` assigns every slot to an eligible disk, if one exists, and that `refill`
+/// Checks that `rebalance` assigns every slot to an eligible disk, if one exists, and that `reassign_lost_slots`
 /// and `next_moves` are consistent with `rebalance`.
 fn check_replan(map: &ClusterMap) {
     let groups = rebalance(&map.groups, map);

@@ -1,7 +1,7 @@
 //! Gradual rebalancing after changes that lose no data. Placement group slots move a few at a time,
 //! so that repair traffic never floods the cluster.
 //!
-//! The slots of lost disks are reassigned immediately ([`crate::refill`]). For all other changes
+//! The slots of lost disks are reassigned immediately ([`crate::reassign_lost_slots`]). For all other changes
 //! (new or draining disks, new weights or racks), [`rebalance`] computes the final placement, and
 //! [`next_moves`] returns the next batch of moves towards it. Once repair has copied that batch,
 //! `next_moves` is called again with the current map.

@@ -5,7 +5,7 @@
 //! A placement group is a *row* of the placement table (not to be confused with a stripe's row in
 //! the stripe table). It has 14 *slots*, and slot *i* names the disk that stores shard *i* of each
 //! of the group's stripes. This crate computes the initial rows ([`plan`]). It updates the rows
-//! when disks are lost ([`refill`]), and when disks are added or removed ([`rebalance`], or step by
+//! when disks are lost ([`reassign_lost_slots`]), and when disks are added or removed ([`rebalance`], or step by
 //! step with [`next_moves`]). It also chooses the placement group for a new stripe
 //! ([`ClusterMap::choose_group`]), substitutes for unavailable disks ([`ClusterMap::choose_substitutes`]),
 //! and the disks from which to read a shard ([`ClusterMap::shard_locations`]). Map changes are sent as

@@ -561,7 +561,7 @@ fn digest(groups: &[PlacementGroup]) -> u64 {
     })
 }
 
-/// Metadata replicas that run different releases must get identical results from `plan`, `refill`
+/// Metadata replicas that run different releases must get identical results from `plan`, `reassign_lost_slots`
 /// and `rebalance`. The expected digests are those of the first release.
 #[test]
 fn plan_matches_first_release() {

@@ -1,7 +1,7 @@
 //! The reactor: one task per connection that executes the operations in the peer's ring, processes
 //! this end's completions, and sleeps when idle.
 //!
-//! Invariant: the `Closed` word of this end's control block becomes `STOPPED` only once this end no
+//! Invariant: the `Closed` word of this end's control block becomes `PEER_ACCESS_STOPPED` only once this end no
 //! longer copies from the peer's memory.
 
 use super::ShmLink;

@@ -2,8 +2,8 @@
 //! scan.
 //!
 //! Invariant: once
-//! [`IndexStripes`](tenfour_metadata_client::api::index::IndexCommand::BuildStripeIndex) has covered
-//! the whole table, the index matches the rows exactly. From the first `IndexStripes` command on,
+//! [`BuildStripeIndex`](tenfour_metadata_client::api::index::IndexCommand::BuildStripeIndex) has covered
+//! the whole table, the index matches the rows exactly. From the first `BuildStripeIndex` command on,
 //! every row change also updates the index. The index does not exist before that command, because a
 //! replica that runs an older release would not maintain it.
 

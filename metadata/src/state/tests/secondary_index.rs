@@ -48,7 +48,7 @@ fn stripe_rows(replica: &Replica) -> Vec<StripeRow> {
     }
 }
 
-/// Returns the stripe ids from all pages of a `StripesAt` query, or `None` until the secondary
+/// Returns the stripe ids from all pages of a `StripesMatching` query, or `None` until the secondary
 /// index has been backfilled.
 fn matching_stripes(
     table: &dyn Table,
