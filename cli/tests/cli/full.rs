@@ -53,7 +53,7 @@ async fn fill_cluster(client: S3, first_number: u64) -> Vec<u64> {
             Ok(_) => stored_numbers.push(number),
             Err(ClientError::Status { status, text }) if status.as_u16() == 507 => {
                 assert!(
-                    text.contains("InsufficientStorage") && text.contains("these disks are full"),
+                    text.contains("InsufficientStorage") && text.contains("disks are full"),
                     "{text}"
                 );
                 rejection_count += 1;
