@@ -119,10 +119,14 @@ pub(super) fn read_request_headers(options: &GetOptions) -> Result<HeaderList, F
         Tag::Any => "*".to_owned(),
         Tag::OneOf(etags) => quote_etags(etags),
     };
+    // The gateway ignores a `Range` header with a position above `i64::MAX`.
+    let clamp = |position: u64| position.min(i64::MAX.unsigned_abs());
     let range = match options.range {
         Range::All | Range::Part(_) => None,
-        Range::From(start, None) => Some(format!("bytes={start}-")),
-        Range::From(start, Some(end)) if start < end => Some(format!("bytes={start}-{}", end - 1)),
+        Range::From(start, None) => Some(format!("bytes={}-", clamp(start))),
+        Range::From(start, Some(end)) if start < end => {
+            Some(format!("bytes={}-{}", clamp(start), clamp(end - 1)))
+        }
         Range::From(..) => {
             return Err(local_rejection(
                 "InvalidArgument",
