@@ -589,7 +589,7 @@ def objects_are_files(world):
     raises(FileExistsError, files.pipe_file, "files/top", b"", mode="create")
     raises(OSError, files.rmdir, "files")
     assert pickle.loads(pickle.dumps(files)).cat_file("files/top") == b"top"
-    with files._making[os.getpid()]:
+    with files._client_locks[os.getpid()]:
         forked = multiprocessing.get_context("fork")
         child = forked.Process(target=files.cat_file, args=("files/top",), daemon=True)
         child.start()
