@@ -1,9 +1,9 @@
 //! Describes a kernel's work on one stripe, and builds the kernel's parameters. The layout of the
 //! parameters must match the structs in `kernel/code.cu` exactly.
 //!
-//! In a slot (stripe buffer), a stripe occupies up to fourteen consecutive buffers of equal length:
-//! the ten sources in the order of [`Work::sources`], then the requested shards. A kernel therefore
-//! needs no other memory, and its output is contiguous.
+//! A stripe's buffer (its slot) holds up to fourteen shards of equal length back to back: the ten
+//! sources in the order of [`Work::sources`], then the requested shards. A kernel therefore needs
+//! no other memory, and its output is contiguous.
 
 use tenfour_erasure::Plan;
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, TOTAL_SHARDS};

@@ -4,7 +4,7 @@
 //! layout, by byte offset:
 //!
 //! ```text
-//! 0 kind   1 provider   2 length of private data   3..59 private data   59 encryption (tcp)   60..64 zero
+//! 0 kind   1 provider   2 length of private data   3..59 private data   59 encryption   60..64 zero
 //! 64..72 bytes of the pool (shm)   72..96 zero   96..128 MAC over label and 0..96
 //! ```
 //!

@@ -27,8 +27,8 @@ const WRITE_ONCE_KEY_COUNT: u32 = 8;
 const SMALL_OBJECT_BYTES: u64 = 4 << 10;
 /// Maximum body size in the versioned bucket, where replaced versions keep using space.
 const VERSION_BYTES_MAX: u64 = 64 << 10;
-/// An operation that needs a version id picks one of the key's newest versions whose ids are known,
-/// at most this many. Older versions are read only at the end of the run.
+/// Number of a key's most recent known versions from which an operation picks a version id. Older
+/// versions are read only at the end of the run.
 const RECENT_VERSION_COUNT: usize = 12;
 /// Timeout of an operation. The outcome of a write that times out is unknown.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(30);
@@ -149,8 +149,8 @@ impl Worker {
         }
     }
 
-    /// Returns the action to use for a retry. A write gets a fresh value or marker, so that the
-    /// history shows which attempt took effect.
+    /// Returns the action to use for a retry. A retried PUT or delete marker gets a new unique
+    /// value, so that the history shows which attempt took effect.
     pub(super) fn retry_action(&mut self, action: Action) -> Action {
         match action {
             Action::Put {

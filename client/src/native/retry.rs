@@ -13,6 +13,7 @@
 //! | PUT or DELETE with `If-Match`, PUT with `If-None-Match: *` | yes | the retry cannot undo another client's intervening write, because its precondition would fail. The exception is a write that restores exactly the state in the precondition (ETags depend only on content), which the caller has agreed to replace |
 //! | PUT without a precondition, or with `If-Match: *` | only with `RetryPolicy::overwrite` | the retry could overwrite another client's acknowledged write. The caller gets [`super::Error::OutcomeUnknown`] |
 //! | DELETE without a precondition | only with `RetryPolicy::overwrite` | likewise, it could delete another client's write |
+//! | DELETE of a specific version | yes | it cannot remove another client's newer version |
 //! | a push that broke before its last chunk was written | yes, with any precondition | the gateway commits nothing until it has every byte |
 //! | an item of a batch | as the single call | only the items that failed are sent again |
 //! | upload a part | yes | it stores the same bytes under the same part number, and only the upload's creator uses its id |
@@ -23,8 +24,8 @@
 //! Once an attempt has had an unknown outcome, a rejection of a later attempt does not show whether
 //! the earlier one was applied. A precondition may fail because of the first attempt or because of
 //! another client, and the user may have been disabled in between. The caller therefore gets
-//! [`super::Error::OutcomeUnknown`]. The only exception is a delete or abort that finds nothing
-//! left to remove, which counts as success.
+//! [`super::Error::OutcomeUnknown`]. Two cases count as success instead: a delete or abort that
+//! finds nothing left to remove, and a `create_bucket` that gets `BucketAlreadyOwnedByYou`.
 //!
 //! A gateway restart takes seconds, so retries within `RetryPolicy::patience` of the first failure
 //! do not count against the attempt limit. Until the client has received its first response, this

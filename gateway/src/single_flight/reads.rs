@@ -1,4 +1,4 @@
-//! Shares one read from the nodes among concurrent readers of the same range of a stripe.
+//! Coalesces concurrent reads of the same stripe range into one fetch from the nodes.
 //!
 //! Stripes are immutable, so a reader can join a read at any time until it ends. Results are not
 //! kept here; later readers use the cache or start a new read.
@@ -81,8 +81,8 @@ impl SharedRead {
         }
         let started_gather: Option<Gather> = match may_wait_for_resources {
             true => None,
-            // Skip the read-ahead while connections to the nodes are being established. The reader
-            // has other data to send in the meantime.
+            // A read that may not wait is a read-ahead. Skip it while connections to the nodes are
+            // being established. The reader has other data to send in the meantime.
             false if !shared.nodes.try_wake_holders(&shared.metadata.map(), row) => {
                 return Ok(None);
             }
@@ -91,8 +91,8 @@ impl SharedRead {
                 started_gather => started_gather,
             },
         };
-        // Keep the spec of a read-ahead, so that this reader can retry it. Before this reader
-        // awaits the read, other readers may join it, start its timeout, and then disconnect.
+        // Keep the spec of a read-ahead, so that this reader can retry it. The read may time out
+        // before this reader awaits it, if another reader joins, starts the timer and disconnects.
         let retry_spec = started_gather.is_some().then(|| spec.clone());
         Ok(Some(Self {
             retry_spec,

@@ -73,7 +73,7 @@ impl StagedReplica {
         Ok(())
     }
 
-    /// Loads the tables from the backup or the survivor.
+    /// Loads the tables from a backup or from a surviving replica.
     pub(super) fn load(&mut self, source: &mut RestoreSource<'_>) -> Result<(), RestoreError> {
         for (group, tables) in (0..).zip(&self.tables_by_group_id) {
             match source {
@@ -198,9 +198,9 @@ impl StagedReplica {
         Ok(())
     }
 
-    /// For each child group that has not started, finds the fence that announces its split among
-    /// the parent's uncommitted fences, and makes group 0 forward only later fences to the child.
-    /// Returns the first group for which that is impossible, if any.
+    /// Searches the parent's uncommitted fences for the split fence of each unstarted child group.
+    /// Group 0 then forwards only later fences to that child. Returns the first group whose fence
+    /// position cannot be restored, if any.
     fn restore_child_fence_positions(
         &self,
         cluster_tables: &mut dyn TableMut,
@@ -220,7 +220,8 @@ impl StagedReplica {
         Ok(None)
     }
 
-    /// Compares the stripe rows with the shards on the disks, and corrects the rows' overrides.
+    /// Compares the stripe rows with the shards on the disks, and corrects the recorded shard
+    /// locations (placement overrides).
     pub(super) fn compare(
         &self,
         shards: Option<&mut dyn Iterator<Item = StoredShard>>,

@@ -148,8 +148,8 @@ impl Deliveries {
     }
 
     /// Reads the chunk, reports it as ready, and writes it to the client if the gateway sends
-    /// `StartWrite` within `DC_WRITE_START_TIMEOUT`. That time limit tells the gateway when an unresponsive
-    /// node can no longer start writing to the client's memory.
+    /// `StartWrite` within `DC_WRITE_START_TIMEOUT`. After that timeout, the gateway can be sure
+    /// that this node will not start the write, even if the node is unresponsive.
     async fn write_to_dc_target(&self, request: u32, delivery: &Delivery, memory: DcMemory) {
         let (queue_pair, chunk) = match self.prepare_dc_write(delivery, memory).await {
             Ok(prepared) => prepared,
@@ -224,9 +224,9 @@ impl Deliveries {
         ))
     }
 
-    /// Reads the checksum blocks that cover the chunk into `pool`, and verifies them. If there is a
-    /// `private_pool`, which the client can map, copies only the chunk into it: the blocks may also
-    /// hold bytes that the client must not see.
+    /// Reads the checksum blocks that cover the chunk into `pool`, and verifies them. If the client
+    /// has its own pool to map (`private_pool`), copies only the chunk there, because the blocks
+    /// may hold bytes that the client must not see.
     async fn read_chunk(
         &self,
         delivery: &Delivery,
@@ -266,8 +266,9 @@ impl Deliveries {
             let result = result.map_err(|(_, error)| error).and_then(|blocks| {
                 let mut chunk =
                     extract_chunk(blocks, range, digest_kind).ok_or(ShardError::DiskIo)?;
-                // Lease only after the disk read, so that successive chunks reuse the same few
-                // pages of the private pool, which are more likely to be in the CPU's cache.
+                // Allocate the client's buffer only after the disk read, so that successive chunks
+                // reuse the same few pages of the private pool, which are more likely to be in the
+                // CPU's cache.
                 let buffer = copy_pool.and_then(|pool| pool.try_lease(chunk.data.len()));
                 let is_copied = buffer.is_some();
                 if let Some(buffer) = buffer {
@@ -301,7 +302,7 @@ async fn acquire_with_timeout<T, E>(
 }
 
 /// Extracts the bytes at `range` of the shard's payload from the blocks that cover them, and
-/// computes their digest. Copies them into `private_buffer`, if there is one.
+/// computes their digest.
 fn extract_chunk(
     blocks: FetchedBlocks<Buffer>,
     range: Range<usize>,

@@ -51,8 +51,8 @@ const VERIFY_SHARDS_MAX: usize = 256;
 /// Maximum number of send completions that are kept without being awaited. Awaiting each one would
 /// cost more, and the peer's next message confirms those sends anyway.
 const DEFERRED_COMPLETIONS_MAX: usize = 16;
-/// Size of the largest fetch whose completion may be deferred. A deferred completion keeps the
-/// fetch's buffer allocated.
+/// Size of the largest fetch whose completion may be deferred. The connection, not the completion,
+/// holds the fetch's buffer, and releases it whether or not the completion is kept.
 const DEFERRED_FETCH_BYTES_MAX: usize = 64 << 10;
 
 /// Largest fetch whose result a disk's reader thread sends itself over `tcp`. Larger ones are left

@@ -10,8 +10,8 @@
 //! ```
 //!
 //! The generation id is random and never disclosed, so object data cannot be mistaken for a record
-//! header of this segment. The `order` field numbers the disk's generations in the order in which
-//! they were written. No record of this generation has a sequence number below `min_sequence`.
+//! header of this segment. `order` is a per-disk counter that sorts segment generations by
+//! creation. No record of this generation has a sequence number below `min_sequence`.
 //!
 //! Invariant: when a segment is recycled, the two copies of its header are written and flushed in
 //! turn, so one of them is always intact.

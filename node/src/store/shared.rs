@@ -2,7 +2,7 @@
 //! takes it out of service.
 //!
 //! Invariant: until it is reopened, a poisoned disk acknowledges nothing, writes nothing and
-//! reports no copy as intact.
+//! reports no stored shard as intact.
 
 use super::errors::{OpenError, is_out_of_descriptors};
 use super::index::{Index, IndexRow, REBUILD_MESSAGE};
@@ -201,9 +201,9 @@ impl<D: Disk> Shared<D> {
         }
     }
 
-    /// Returns the copy's location. Returns `NotFound` if the index has no row for it, or if the
-    /// row's segment has since been recycled. While the index is incomplete, the copy may still
-    /// exist, so the error is the retryable `Overloaded` instead.
+    /// Returns the shard's location on this disk. Returns `NotFound` if the index has no row for
+    /// it, or if the row's segment has since been recycled. While the index is incomplete, the
+    /// shard may still exist, so the error is the retryable `Overloaded` instead.
     pub(super) fn locate(&self, key: &ShardKey) -> Result<IndexRow, ShardError> {
         let index_generation = self.index.generation();
         match self.locate_indexed(key) {

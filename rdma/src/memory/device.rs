@@ -1,6 +1,6 @@
-//! Device memory, such as a GPU's, that a domain's peers can read and write. Transfers require an
-//! RDMA NIC, which accesses the memory through a DMA-BUF (the kernel's mechanism for sharing memory
-//! between drivers).
+//! GPU or other device memory that remote peers of an RDMA `Domain` can read and write. Transfers
+//! require an RDMA NIC, which accesses the memory through a DMA-BUF (the kernel's mechanism for
+//! sharing memory between drivers).
 //!
 //! The CPU never accesses device memory, so that memory cannot back a `Buffer`. It can only be
 //! granted to a peer ([`crate::Connection::grant_device_read`]).

@@ -1,6 +1,6 @@
 //! Portable MD5 without intrinsics, for one stream or four. One stream runs in general-purpose
-//! registers. Four streams are either auto-vectorized by the compiler, or also kept in
-//! general-purpose registers if the architecture has enough.
+//! registers. With four streams, the compiler either vectorizes the code or, if there are enough
+//! general-purpose registers, uses those.
 
 use super::{BLOCK_WORDS, Chain, LANES_MAX, Words, kernel};
 

@@ -88,7 +88,7 @@ pub enum IndexCommand {
     },
     /// Completes an upload. The manifest's body lists parts by number and by the id of the command
     /// that stored them, and none of them may have been replaced since. The upload's other parts
-    /// are released. Completing the upload again returns the first reply.
+    /// are released. A repeated completion returns the same reply as the original one.
     CompleteUpload {
         bucket: BucketId,
         key: ObjectKey,
@@ -432,7 +432,8 @@ pub struct Watermark {
     /// Every command of the lease below this sequence number has completed, and the gateway has
     /// received its reply.
     pub commands_below: u64,
-    /// Every stripe of the lease below this counter is committed or abandoned.
+    /// Every stripe written under the lease with a counter below this value is committed or
+    /// abandoned.
     pub stripes_below: u64,
     /// All of the gateway's reads that used metadata from below this Raft log index have finished.
     pub reads_below: u64,

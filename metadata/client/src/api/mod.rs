@@ -37,7 +37,7 @@ use tenfour_types::{CommandId, ConfigVersion};
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Envelope<C> {
     /// The metadata group stores its reply under this id, for retransmissions. It discards the
-    /// reply once the sender's lease watermark shows that the sender has received it.
+    /// reply once the sender acknowledges it, by publishing a watermark past this id.
     pub id: CommandId,
     /// The config version under which the sender authorized the command. A metadata group that has
     /// committed a later config version rejects the command with [`IndexRejection::StaleConfig`],

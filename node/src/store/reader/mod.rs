@@ -43,8 +43,9 @@ use tenfour_types::shard_service::{ShardChecksums, ShardError};
 
 /// Maximum number of jobs read concurrently.
 const BATCH_JOBS_MAX: usize = 32;
-/// Maximum batch size for long reads while the short-read queue is busy. With larger batches, short
-/// reads would wait behind long ones in the device's own queue.
+/// Short and long reads, by size, have separate queues. This is the maximum number of jobs in a
+/// batch of long reads while the short-read queue is busy. With larger batches, short reads would
+/// wait behind long ones in the device's own queue.
 const CONTENDED_BATCH_JOBS_MAX: usize = 2;
 /// How long batches of long reads stay small after a short read.
 const CONTENTION_WINDOW: Duration = Duration::from_secs(1);
@@ -80,7 +81,8 @@ pub struct FetchRange {
     pub key: ShardKey,
     /// Offset within the payload. Must be a multiple of `CRC_BLOCK_BYTES`.
     pub offset: u32,
-    /// Length of the range, which must end at a block boundary or at the end of the payload.
+    /// Length of the range, which must end at a multiple of `CRC_BLOCK_BYTES` or at the end of the
+    /// payload.
     pub bytes: u32,
 }
 
@@ -125,9 +127,9 @@ struct PendingFetch<F, M> {
     generation: u64,
     /// Position of the requested payload bytes in `memory`.
     range: Range<usize>,
-    /// Segment file offset and destination in `memory` of the second read, which covers the
-    /// requested blocks. `None` if they are close enough to the record's start for the first read
-    /// to cover them.
+    /// The first read fetches the record's header, and the second the requested blocks. Holds the
+    /// second's segment file offset and its range in `memory`. `None` if the blocks are close
+    /// enough to the record's start for the first read to cover them.
     second_read: Option<(u64, Range<usize>)>,
     first_read_bytes: usize,
     result: io::Result<()>,
