@@ -65,7 +65,7 @@ impl Terminal {
                 println!("{}", replace_control_characters(&text));
             }
             Event::Result(result) if self.prints_json && self.prints_json_lines => {
-                println!("{result}")
+                println!("{result}");
             }
             Event::Result(result) if self.prints_json => println!("{result:#}"),
             Event::Notice(text) => notice(&replace_control_characters(&text)),

@@ -353,7 +353,7 @@ impl StatementTranslator<'_> {
             };
             match (self.effect, original.is_negated) {
                 (Effect::Allow, false) | (Effect::Deny, true) => {
-                    add_note("that resource is left out")
+                    add_note("that resource is left out");
                 }
                 (Effect::Allow, true) => {
                     add_note("the statement is left out");
