@@ -5,7 +5,7 @@
 //! expected to have restarted it. A node with corrupted files counts as faulty for the rest of the
 //! run. A wiped node counts as faulty until its shards are expected to be rebuilt. Faults that
 //! exceed the cluster's tolerance (killing many nodes, or all processes) are injected alone, with a
-//! fault-free period before and after. In a [small](is_small) cluster, only one node is faulty at a
+//! fault-free period before and after. In a [small](is_small_cluster) cluster, only one node is faulty at a
 //! time.
 
 use clap::ValueEnum;

@@ -502,7 +502,7 @@ pub trait DirectStripe: Send + Sync {
     ) -> Vec<Option<[u8; 32]>>;
 
     /// Reads adjacent chunks through the gateway, which reconstructs them if necessary. `range`
-    /// holds offsets as in [`Chunk::destination_offset`].
+    /// holds offsets as in [`Chunk::offset`].
     fn read(&self, range: std::ops::Range<u64>) -> Box<dyn BodyStream>;
 }
 
