@@ -16,6 +16,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
+use tenfour_client::S3;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::timeout;
@@ -399,4 +400,12 @@ fn first_free_port(count: u16) -> Result<u16> {
     candidates
         .find(is_port_range_free)
         .context("failed to find enough consecutive free ports for the gateways")
+}
+
+/// Creates a bucket as the root user.
+pub async fn create_bucket(http_endpoint: &str, bucket: &str) -> Result<()> {
+    let (access_key, secret_key) = ROOT_CREDENTIALS;
+    let client = S3::new(http_endpoint, "us-east-1", bucket, access_key, secret_key)?;
+    client.create_bucket().await?;
+    Ok(())
 }

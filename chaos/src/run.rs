@@ -11,9 +11,7 @@ use crate::checks::handles;
 use crate::checks::health;
 use crate::checks::intruders::{Intruder, IntruderReport};
 use crate::checks::replicas::ElectionMonitor;
-use crate::cluster::{
-    BACKUP_INTERVAL, Cluster, ClusterOptions, META_REPLICA_COUNT, ROOT_CREDENTIALS,
-};
+use crate::cluster::{BACKUP_INTERVAL, Cluster, ClusterOptions, META_REPLICA_COUNT, create_bucket};
 use crate::faults::proxy::Proxy;
 use crate::faults::{inject_faults, is_mounted, wait_for_processes};
 use crate::load::direct::DirectReader;
@@ -34,7 +32,6 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, SystemTime};
 use tempfile::TempDir;
-use tenfour_client::S3;
 use tenfour_daemon::connect::read_local_cluster_section;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep};
@@ -342,15 +339,7 @@ async fn run_workload(
         .http_endpoints
         .first()
         .context("no gateway serves HTTP")?;
-    S3::new(
-        http_endpoint,
-        "us-east-1",
-        BUCKET,
-        ROOT_CREDENTIALS.0,
-        ROOT_CREDENTIALS.1,
-    )?
-    .create_bucket()
-    .await?;
+    create_bucket(http_endpoint, BUCKET).await?;
     VersionedBucket::create(http_endpoint).await?;
     let version_registry = VersionRegistry::default();
     let endpoints = open_endpoints(cluster, &version_registry).await?;

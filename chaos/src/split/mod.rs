@@ -12,7 +12,7 @@ mod tables;
 mod verify;
 
 use crate::checks::{self, Violation, availability, replicas};
-use crate::cluster::{Cluster, ClusterOptions, META_REPLICA_COUNT, ROOT_CREDENTIALS};
+use crate::cluster::{Cluster, ClusterOptions, META_REPLICA_COUNT, create_bucket};
 use crate::load::endpoint::BUCKET;
 use crate::load::history::save;
 use crate::load::retrying::{self, ClientStats};
@@ -27,7 +27,6 @@ use progress::SplitProgress;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
-use tenfour_client::S3;
 use tenfour_daemon::connect::{connect, read_local_cluster_section};
 use tenfour_metadata::server::bench::OBJECT_GROUP_ID;
 use tenfour_metadata_client::api::ClusterCommand;
@@ -194,15 +193,7 @@ async fn run_split(
         .http_endpoints
         .first()
         .context("no gateway serves HTTP")?;
-    S3::new(
-        http_endpoint,
-        "us-east-1",
-        BUCKET,
-        ROOT_CREDENTIALS.0,
-        ROOT_CREDENTIALS.1,
-    )?
-    .create_bucket()
-    .await?;
+    create_bucket(http_endpoint, BUCKET).await?;
     VersionedBucket::create(http_endpoint).await?;
     let endpoints = open_endpoints(cluster, &VersionRegistry::default()).await?;
     let initial_usage = resources::usage_by_process(cluster);

@@ -5,10 +5,9 @@
 //! Objects are numbered, and their keys sort in the same order as the numbers. A number is skipped
 //! if its key belongs to another metadata group.
 
-use crate::cluster::{Cluster, ROOT_CREDENTIALS};
+use crate::cluster::{Cluster, create_bucket};
 use anyhow::{Context, Result, bail, ensure};
 use std::time::SystemTime;
-use tenfour_client::S3;
 use tenfour_daemon::connect::{connect, read_local_cluster_section};
 use tenfour_metadata::server::bench::OBJECT_GROUP_ID;
 use tenfour_metadata_client::api::{
@@ -64,15 +63,7 @@ impl SyntheticObjects {
             .http_endpoints
             .first()
             .context("no gateway serves HTTP")?;
-        S3::new(
-            http_endpoint,
-            "us-east-1",
-            BUCKET,
-            ROOT_CREDENTIALS.0,
-            ROOT_CREDENTIALS.1,
-        )?
-        .create_bucket()
-        .await?;
+        create_bucket(http_endpoint, BUCKET).await?;
         let metadata = connect(&read_local_cluster_section(&cluster.dir)?).await?;
         // Disable automatic splitting. Otherwise the group would be split before the test requests
         // it, and split again while the test counts the objects.
