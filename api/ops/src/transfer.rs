@@ -46,7 +46,7 @@ pub trait Authorize: Send + Sync {
     }
 }
 
-/// Who made a change, as reported in bucket notification events.
+/// The requester of a change, as reported in bucket notification events.
 #[derive(Clone, Debug, Default)]
 pub struct EventOrigin {
     /// The access key; empty for the cluster's internal requests.

@@ -49,7 +49,7 @@ pub struct HttpConfig {
     /// parsed as path-style. They are rejected if the host name begins with a bucket's name,
     /// because they were probably meant as virtual-hosted.
     pub domain: Option<String>,
-    /// Which kinds of request may be signed with SigV2; by default, only presigned URLs and browser
+    /// The kinds of request that may use SigV2; by default, only presigned URLs and browser
     /// forms.
     pub sigv2: SigV2,
     /// Maximum number of concurrent connections; 1,024 by default. At the limit, idle connections

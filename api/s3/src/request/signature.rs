@@ -38,7 +38,7 @@ const PRESIGNED_V4_PARAMETERS: [&str; 3] =
     ["X-Amz-Signature", "X-Amz-Algorithm", "X-Amz-Credential"];
 const PRESIGNED_V2_PARAMETERS: [&str; 2] = ["Signature", "AWSAccessKeyId"];
 
-/// Which kinds of request may be signed with SigV2.
+/// The kinds of request that may be signed with SigV2.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum SigV2 {
     /// SigV2 is rejected.
@@ -56,7 +56,7 @@ pub enum SigV2 {
 pub struct RequestRules {
     /// The region that signatures must name.
     pub region: String,
-    /// Which kinds of request may be signed with SigV2.
+    /// The kinds of request that may be signed with SigV2.
     pub sigv2: SigV2,
     /// The domain for virtual-hosted-style buckets.
     pub domain: Option<String>,

@@ -350,7 +350,7 @@ impl Operations {
             {
                 return Err(OpError::Access(AccessError::Denied));
             }
-            // Of the source's attributes, a copy inherits only the tags. Object Lock settings and
+            // A copy inherits the source's tags, but no other attribute: Object Lock settings and
             // the storage class are never copied.
             let tags = if replaces_tags {
                 new_attributes.tags.clone()

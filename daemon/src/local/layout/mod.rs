@@ -92,7 +92,7 @@ pub struct LocalClusterOptions {
     pub encrypt: bool,
     /// Whether SSE-C keys are accepted over plain HTTP.
     pub sse_c_without_tls: bool,
-    /// Which requests may use Signature Version 2: `off`, `presigned` or `on`.
+    /// The requests that may use Signature Version 2: `off`, `presigned` or `on`.
     pub sigv2: String,
     /// Targets for bucket notifications.
     pub events: Vec<EventsSection>,
