@@ -14,7 +14,7 @@ const sample = (uptime: number, gets: number, errors: number, gateway = "g") => 
 
 test("computes rates from two samples of one gateway", () => {
   const [row] = requestRates(sample(10, 100, 0), sample(12, 140, 2));
-  deepEqual([row?.perSecond, row?.errorsPerSecond, row?.p50, row?.total], [21, 1, 0.5, 142]);
+  deepEqual([row?.perSecond, row?.errorsPerSecond, row?.p50, row?.requestCount], [21, 1, 0.5, 142]);
 });
 
 test("ignores the previous sample after a restart or from another gateway", () => {

@@ -236,7 +236,7 @@ const EMPTY_PAGES_MAX = 500;
 /** The buckets that the user may use. Skips empty pages. */
 export async function listBuckets(prefix: string, token: string | undefined, limit: number): Promise<Page<Bucket>> {
   let page: Page<Bucket> = { items: [], next: token };
-  for (let count = 0; count < EMPTY_PAGES_MAX; count++) {
+  for (let pageCount = 0; pageCount < EMPTY_PAGES_MAX; pageCount++) {
     const query = new URLSearchParams({ prefix, token: page.next ?? "", limit: String(limit) });
     const { buckets, next } = await admin<{ buckets: Bucket[]; next: string | null }>(`usable-buckets?${query}`);
     page = { items: buckets, next: next ?? undefined };
@@ -249,24 +249,24 @@ export type NodeAction = "drain" | "add" | "return" | "remove" | "replace";
 
 /** Applies an action to a node, and returns the gateway's description of what happens next. */
 export async function updateNode(
-  node: number,
+  nodeId: number,
   action: NodeAction,
   options: Record<string, unknown> = {},
 ): Promise<string> {
-  return (await admin<{ told: string }>(`nodes/${node}/${action}`, options)).told;
+  return (await admin<{ told: string }>(`nodes/${nodeId}/${action}`, options)).told;
 }
 
 /** Runs a `tenfour admin` command, such as `kms/rotate`, in the gateway. */
-const runCommand = (name: string, options: Record<string, string> = {}) =>
+const runAdminCommand = (name: string, options: Record<string, string> = {}) =>
   admin<unknown>(`commands/admin/${name}`, options);
 
 /** Sets a bucket's quota. Passing `null` for `bytes` or `objects` removes that limit. */
-export const setQuota = (bucket: string, bytes: number | null, objects: number | null) =>
-  runCommand("quota/set", { bucket, bytes: String(bytes ?? "none"), objects: String(objects ?? "none") });
+export const setQuota = (bucket: string, maxBytes: number | null, maxObjects: number | null) =>
+  runAdminCommand("quota/set", { bucket, bytes: String(maxBytes ?? "none"), objects: String(maxObjects ?? "none") });
 
 export type KeyAction = "rotate" | "enable" | "disable" | "restrict" | "unrestrict" | "delete" | "cancel-deletion";
 
-export const createKmsKey = (id: string, description: string) => runCommand("kms/create", { id, description });
+export const createKmsKey = (id: string, description: string) => runAdminCommand("kms/create", { id, description });
 export const updateKmsKey = (id: string, action: KeyAction) =>
-  runCommand(`kms/${action}`, action === "delete" ? { id, confirm: id } : { id });
-export const backUpMetadata = () => runCommand("backup-metadata");
+  runAdminCommand(`kms/${action}`, action === "delete" ? { id, confirm: id } : { id });
+export const backUpMetadata = () => runAdminCommand("backup-metadata");

@@ -5,11 +5,11 @@ import { s3Path, uriEncode } from "./encode.ts";
 import { ApiError, parseError } from "./errors.ts";
 import { formatBytes, pluralize } from "./format.ts";
 import { s3 } from "./request.ts";
-import { type Entry, KEYS_MAX, listAll, listObjects, s3Xml } from "./s3.ts";
+import { KEYS_PER_REQUEST_MAX, type ListingEntry, listObjects, listUpTo, s3Xml } from "./s3.ts";
 import { parseXml } from "./xml.ts";
 
 /** Headers that CopyObject takes from the request instead of the source object. It does copy metadata and tags. */
-const NOT_COPIED = [
+const HEADERS_TO_RESEND = [
   "x-amz-server-side-encryption",
   "x-amz-server-side-encryption-aws-kms-key-id",
   "x-amz-server-side-encryption-bucket-key-enabled",
@@ -25,12 +25,12 @@ const OBJECTS_MAX = 10_000;
 const isRejection = (error: unknown): boolean => error instanceof ApiError && !error.isRetryable;
 
 /** The version's ACL as `x-amz-grant-*` request headers. Empty if the version is private. */
-async function grantsOf(bucket: string, key: string, versionId: string): Promise<Record<string, string>> {
+async function getGrantHeaders(bucket: string, key: string, versionId: string): Promise<Record<string, string>> {
   const acl = await s3Xml({ bucket, key, query: { acl: "", versionId } });
   const grants = acl.child("AccessControlList").children("Grant");
-  const owner = acl.child("Owner").text("ID");
+  const ownerId = acl.child("Owner").text("ID");
   const headers: Record<string, string> = {};
-  if (grants.every((grant) => grant.child("Grantee").text("ID") === owner)) return headers;
+  if (grants.every((grant) => grant.child("Grantee").text("ID") === ownerId)) return headers;
   for (const grant of grants) {
     const name = `x-amz-grant-${grant.text("Permission").toLowerCase().replace("_", "-")}`;
     const uri = grant.child("Grantee").text("URI");
@@ -41,14 +41,14 @@ async function grantsOf(bucket: string, key: string, versionId: string): Promise
 }
 
 /** CopyObject headers that pin the source by its ETag, and preserve its encryption and storage class. */
-async function copyHeaders(bucket: string, key: string, versionId?: string): Promise<Record<string, string>> {
+async function getCopyHeaders(bucket: string, key: string, versionId?: string): Promise<Record<string, string>> {
   const source = await s3({ method: "HEAD", bucket, key, query: { versionId } }).catch((error: unknown) => {
     if (!(error instanceof ApiError && error.status === 400 && error.code === "400")) throw error;
     const message = "This object cannot be read here. If it uses SSE-C, copy it with a client that has its key.";
     throw new ApiError(error.code, message, error.status);
   });
   return {
-    ...Object.fromEntries([...source.headers].filter(([name]) => NOT_COPIED.includes(name))),
+    ...Object.fromEntries([...source.headers].filter(([name]) => HEADERS_TO_RESEND.includes(name))),
     "x-amz-copy-source": s3Path(bucket, key) + (versionId ? `?versionId=${uriEncode(versionId)}` : ""),
     "x-amz-copy-source-if-match": source.headers.get("etag") ?? "",
   };
@@ -64,15 +64,19 @@ async function copyObject(bucket: string, key: string, headers: Record<string, s
  * Copies an old version to make it current. If the ACL cannot be read or set, the new version is private. If the old
  * version's encryption cannot be preserved, the restore fails.
  */
-export async function restore(bucket: string, key: string, versionId: string): Promise<{ hasAcl: boolean }> {
-  const headers = await copyHeaders(bucket, key, versionId);
+export async function restoreVersion(
+  bucket: string,
+  key: string,
+  versionId: string,
+): Promise<{ isAclRestored: boolean }> {
+  const headers = await getCopyHeaders(bucket, key, versionId);
   try {
-    await copyObject(bucket, key, { ...headers, ...(await grantsOf(bucket, key, versionId)) });
-    return { hasAcl: true };
+    await copyObject(bucket, key, { ...headers, ...(await getGrantHeaders(bucket, key, versionId)) });
+    return { isAclRestored: true };
   } catch (error) {
     if (!isRejection(error)) throw error;
     await copyObject(bucket, key, headers);
-    return { hasAcl: false };
+    return { isAclRestored: false };
   }
 }
 
@@ -85,27 +89,30 @@ export interface CopyPlan {
 /** Expands folders into their objects. `rename` maps a source key to its destination key. */
 export async function planCopy(
   sourceBucket: string,
-  entries: Entry[],
+  entries: ListingEntry[],
   destinationBucket: string,
-  rename: (key: string) => string,
+  toDestinationKey: (key: string) => string,
 ): Promise<CopyPlan> {
-  const reject = (message: string) => new ApiError("InvalidCopy", message, 400);
+  const invalidCopyError = (message: string) => new ApiError("InvalidCopy", message, 400);
   const files = entries.filter(({ isFolder }) => !isFolder);
   for (const { key: prefix } of entries.filter(({ isFolder }) => isFolder)) {
     const load = (token?: string) =>
-      listObjects({ bucket: sourceBucket, prefix, token, recursive: true, limit: KEYS_MAX });
-    const { items, next } = await listAll(load, OBJECTS_MAX);
+      listObjects({ bucket: sourceBucket, prefix, token, recursive: true, limit: KEYS_PER_REQUEST_MAX });
+    const { items, next } = await listUpTo(load, OBJECTS_MAX);
     files.push(...items);
     if (next || files.length > OBJECTS_MAX) {
-      throw reject(`The console copies at most ${pluralize(OBJECTS_MAX, "object")} at once. Use aws s3 sync for more.`);
+      throw invalidCopyError(
+        `The console copies at most ${pluralize(OBJECTS_MAX, "object")} at once. Use aws s3 sync for more.`,
+      );
     }
   }
   const oversized = files.find(({ bytes }) => bytes > COPY_BYTES_MAX);
-  if (oversized) throw reject(`${oversized.key} is larger than ${formatBytes(COPY_BYTES_MAX)}. Use aws s3 cp for it.`);
-  const objects = files.map(({ key }) => ({ source: key, destination: rename(key) }));
+  if (oversized)
+    throw invalidCopyError(`${oversized.key} is larger than ${formatBytes(COPY_BYTES_MAX)}. Use aws s3 cp for it.`);
+  const objects = files.map(({ key }) => ({ source: key, destination: toDestinationKey(key) }));
   const sources = new Set(files.map(({ key }) => key));
   if (sourceBucket === destinationBucket && objects.some(({ destination }) => sources.has(destination))) {
-    throw reject("The destination overlaps the source. Choose another folder or name.");
+    throw invalidCopyError("The destination overlaps the source. Choose another folder or name.");
   }
   return { sourceBucket, destinationBucket, objects };
 }
@@ -116,14 +123,14 @@ export async function planCopy(
  */
 export async function runCopy(
   { sourceBucket, destinationBucket, objects }: CopyPlan,
-  { isMove, replaceable, signal }: { isMove: boolean; replaceable: Set<string>; signal: AbortSignal },
+  { isMove, replaceableKeys, signal }: { isMove: boolean; replaceableKeys: Set<string>; signal: AbortSignal },
   onObjectDone: () => void,
 ): Promise<void> {
   await forEachConcurrently(objects, async ({ source, destination }) => {
     signal.throwIfAborted();
     try {
-      const headers = await copyHeaders(sourceBucket, source);
-      if (!replaceable.has(destination)) headers["if-none-match"] = "*";
+      const headers = await getCopyHeaders(sourceBucket, source);
+      if (!replaceableKeys.has(destination)) headers["if-none-match"] = "*";
       await copyObject(destinationBucket, destination, headers);
       const ifUnchangedHeaders = { "if-match": headers["x-amz-copy-source-if-match"] ?? "" };
       if (isMove) await s3({ method: "DELETE", bucket: sourceBucket, key: source, headers: ifUnchangedHeaders });

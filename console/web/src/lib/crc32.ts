@@ -4,18 +4,18 @@ import { base64 } from "./encode.ts";
 const CHUNK_BYTES = 4 << 20;
 
 const tables: Uint32Array[] = Array.from({ length: 8 }, () => new Uint32Array(256));
-const tableEntry = (table: number, index: number): number => tables[table]?.[index] ?? 0;
+const tableEntry = (tableIndex: number, index: number): number => tables[tableIndex]?.[index] ?? 0;
 for (let index = 0; index < 256; index++) {
   let value = index;
   for (let bit = 0; bit < 8; bit++) value = value & 1 ? (value >>> 1) ^ 0xedb88320 : value >>> 1;
   const firstTable = tables[0];
   if (firstTable) firstTable[index] = value >>> 0;
 }
-for (let table = 1; table < 8; table++) {
+for (let tableIndex = 1; tableIndex < 8; tableIndex++) {
   for (let index = 0; index < 256; index++) {
-    const previous = tableEntry(table - 1, index);
-    const row = tables[table];
-    if (row) row[index] = (previous >>> 8) ^ tableEntry(0, previous & 0xff);
+    const previous = tableEntry(tableIndex - 1, index);
+    const table = tables[tableIndex];
+    if (table) table[index] = (previous >>> 8) ^ tableEntry(0, previous & 0xff);
   }
 }
 const [t0, t1, t2, t3, t4, t5, t6, t7] = tables as [
@@ -30,8 +30,8 @@ const [t0, t1, t2, t3, t4, t5, t6, t7] = tables as [
 ];
 
 /** Computes the CRC-32 of `bytes`, continuing from `previous`, the CRC of the preceding bytes. */
-export function crc32(bytes: Uint8Array, previous = 0): number {
-  let crc = ~previous;
+export function crc32(bytes: Uint8Array, previousCrc = 0): number {
+  let crc = ~previousCrc;
   const view = new DataView(bytes.buffer, bytes.byteOffset, bytes.byteLength);
   const alignedLength = bytes.length & ~7;
   let index = 0;
@@ -53,7 +53,7 @@ export function crc32(bytes: Uint8Array, previous = 0): number {
 }
 
 /** The value of `x-amz-checksum-crc32`. Reads in chunks, since a part may not fit in memory. */
-export async function checksum(part: Blob): Promise<string> {
+export async function crc32Base64(part: Blob): Promise<string> {
   let crc = 0;
   for (let start = 0; start < part.size; start += CHUNK_BYTES) {
     crc = crc32(new Uint8Array(await part.slice(start, start + CHUNK_BYTES).arrayBuffer()), crc);

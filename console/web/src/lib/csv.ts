@@ -2,9 +2,9 @@
 
 /** Picks the delimiter that occurs most often in the first line. */
 function detectDelimiter(text: string): string {
-  const line = text.slice(0, text.indexOf("\n") + 1 || text.length);
+  const firstLine = text.slice(0, text.indexOf("\n") + 1 || text.length);
   const candidates = [",", ";", "\t", "|"];
-  const counts = candidates.map((candidate) => line.split(candidate).length);
+  const counts = candidates.map((candidate) => firstLine.split(candidate).length);
   return candidates[counts.indexOf(Math.max(...counts))] ?? ",";
 }
 
@@ -12,13 +12,13 @@ function detectDelimiter(text: string): string {
  * Parses up to `limit` rows. Quoted fields may contain delimiters, quotes and newlines. If `isTruncated`, an
  * unterminated last row is dropped.
  */
-export function parseCsv(text: string, limit: number, isTruncated = false): string[][] {
+export function parseCsv(text: string, maxRows: number, isTruncated = false): string[][] {
   const delimiter = detectDelimiter(text);
   const rows: string[][] = [];
   let row: string[] = [];
   let field = "";
   let isQuoted = false;
-  for (let index = 0; index < text.length && rows.length < limit; index++) {
+  for (let index = 0; index < text.length && rows.length < maxRows; index++) {
     const char = text[index];
     if (isQuoted) {
       if (char !== '"') field += char;
@@ -39,6 +39,6 @@ export function parseCsv(text: string, limit: number, isTruncated = false): stri
       field += char;
     }
   }
-  if (!isTruncated && rows.length < limit && (field || row.length)) rows.push([...row, field]);
+  if (!isTruncated && rows.length < maxRows && (field || row.length)) rows.push([...row, field]);
   return rows;
 }

@@ -3,13 +3,13 @@
 type PreviewKind = "image" | "video" | "audio" | "text";
 
 /** Chooses the preview by content type, or by file extension if the content type is generic. */
-export function previewKind(type: string, key: string): PreviewKind {
-  const isGenericType = !type || /octet-stream|x-www-form-urlencoded/.test(type);
+export function previewKind(contentType: string, key: string): PreviewKind {
+  const isGenericType = !contentType || /octet-stream|x-www-form-urlencoded/.test(contentType);
   const extension = key.split(".").pop()?.toLowerCase() ?? "";
-  if (/^image\//.test(type) || (isGenericType && /^(png|jpe?g|gif|webp|avif|bmp|ico|svg)$/.test(extension)))
+  if (/^image\//.test(contentType) || (isGenericType && /^(png|jpe?g|gif|webp|avif|bmp|ico|svg)$/.test(extension)))
     return "image";
-  if (/^video\//.test(type) || (isGenericType && /^(mp4|webm|mov|m4v)$/.test(extension))) return "video";
-  if (/^audio\//.test(type) || (isGenericType && /^(mp3|ogg|wav|flac|m4a)$/.test(extension))) return "audio";
+  if (/^video\//.test(contentType) || (isGenericType && /^(mp4|webm|mov|m4v)$/.test(extension))) return "video";
+  if (/^audio\//.test(contentType) || (isGenericType && /^(mp3|ogg|wav|flac|m4a)$/.test(extension))) return "audio";
   return "text";
 }
 

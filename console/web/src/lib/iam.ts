@@ -1,7 +1,7 @@
 // IAM requests for users, groups, roles, access keys and policies.
 import { ApiError } from "./errors.ts";
-import { listAll, PAGE_SIZE, type Page } from "./s3.ts";
-import { callQueryApi, getSignInKeys, rethrowAndCheckSession } from "./session.ts";
+import { listUpTo, PAGE_SIZE, type Page } from "./s3.ts";
+import { callQueryApi, getSignInCredentials, rethrowAndCheckSession } from "./session.ts";
 import type { XmlNode } from "./xml.ts";
 
 /**
@@ -14,10 +14,10 @@ export class SecretKeyRequired extends ApiError {
   }
 }
 
-async function iam(action: string, parameters: Record<string, string> = {}): Promise<XmlNode> {
-  const keys = getSignInKeys();
-  if (!keys) throw new SecretKeyRequired();
-  return callQueryApi("iam", action, parameters, keys).catch(rethrowAndCheckSession);
+async function callIam(action: string, parameters: Record<string, string> = {}): Promise<XmlNode> {
+  const credentials = getSignInCredentials();
+  if (!credentials) throw new SecretKeyRequired();
+  return callQueryApi("iam", action, parameters, credentials).catch(rethrowAndCheckSession);
 }
 
 export type EntityKind = "User" | "Group" | "Role";
@@ -52,7 +52,7 @@ const parseEntity = (kind: EntityKind, node: XmlNode): Entity => ({
 const nameParameter = ({ kind, name }: EntityRef) => ({ [`${kind}Name`]: name });
 
 /** Decodes and pretty-prints a policy document, which IAM returns percent-encoded. */
-const formatDocument = (text: string): string =>
+const formatPolicyDocument = (text: string): string =>
   JSON.stringify(JSON.parse(text.startsWith("%") ? decodeURIComponent(text) : text), null, 2);
 
 const toPage = <T>(response: XmlNode, items: T[]): Page<T> => ({
@@ -65,7 +65,7 @@ export async function listEntities(
   marker: string | undefined,
   limit = PAGE_SIZE,
 ): Promise<Page<Entity>> {
-  const response = await iam(`List${kind}s`, { MaxItems: String(limit), ...(marker && { Marker: marker }) });
+  const response = await callIam(`List${kind}s`, { MaxItems: String(limit), ...(marker && { Marker: marker }) });
   return toPage(
     response,
     response.members(`${kind}s`).map((node) => parseEntity(kind, node)),
@@ -74,13 +74,13 @@ export async function listEntities(
 
 /** Creates a user, a group or a role. A role needs a `trustPolicy`. */
 export const createEntity = (entity: EntityRef, trustPolicy?: string) =>
-  iam(`Create${entity.kind}`, {
+  callIam(`Create${entity.kind}`, {
     ...nameParameter(entity),
     ...(trustPolicy && { AssumeRolePolicyDocument: trustPolicy }),
   });
 
-export async function listMembers(group: string, marker: string | undefined): Promise<Page<Entity>> {
-  const response = await iam("GetGroup", {
+export async function listGroupMembers(group: string, marker: string | undefined): Promise<Page<Entity>> {
+  const response = await callIam("GetGroup", {
     GroupName: group,
     MaxItems: String(PAGE_SIZE),
     ...(marker && { Marker: marker }),
@@ -91,9 +91,10 @@ export async function listMembers(group: string, marker: string | undefined): Pr
   );
 }
 
-export const addMember = (group: string, user: string) => iam("AddUserToGroup", { GroupName: group, UserName: user });
-export const removeMember = (group: string, user: string) =>
-  iam("RemoveUserFromGroup", { GroupName: group, UserName: user });
+export const addUserToGroup = (group: string, user: string) =>
+  callIam("AddUserToGroup", { GroupName: group, UserName: user });
+export const removeUserFromGroup = (group: string, user: string) =>
+  callIam("RemoveUserFromGroup", { GroupName: group, UserName: user });
 
 export interface Role extends Entity {
   trustPolicy: string;
@@ -101,25 +102,25 @@ export interface Role extends Entity {
 }
 
 export async function getRole(name: string): Promise<Role> {
-  const role = (await iam("GetRole", { RoleName: name })).child("Role");
+  const role = (await callIam("GetRole", { RoleName: name })).child("Role");
   return {
     ...parseEntity("Role", role),
-    trustPolicy: formatDocument(role.text("AssumeRolePolicyDocument")),
+    trustPolicy: formatPolicyDocument(role.text("AssumeRolePolicyDocument")),
     maxSessionSeconds: Number(role.text("MaxSessionDuration")),
   };
 }
 
 export const updateRole = (name: string, description: string, maxSessionSeconds: number) =>
-  iam("UpdateRole", { RoleName: name, Description: description, MaxSessionDuration: String(maxSessionSeconds) });
+  callIam("UpdateRole", { RoleName: name, Description: description, MaxSessionDuration: String(maxSessionSeconds) });
 export const setTrustPolicy = (name: string, text: string) =>
-  iam("UpdateAssumeRolePolicy", { RoleName: name, PolicyDocument: text });
+  callIam("UpdateAssumeRolePolicy", { RoleName: name, PolicyDocument: text });
 
-export async function listAccessKeys(name: string): Promise<AccessKey[]> {
-  const members = (await iam("ListAccessKeys", { UserName: name })).members("AccessKeyMetadata");
+export async function listAccessKeys(userName: string): Promise<AccessKey[]> {
+  const members = (await callIam("ListAccessKeys", { UserName: userName })).members("AccessKeyMetadata");
   return Promise.all(
     members.map(async (node) => {
       const id = node.text("AccessKeyId");
-      const usage = await iam("GetAccessKeyLastUsed", { AccessKeyId: id }).catch(() => undefined);
+      const usage = await callIam("GetAccessKeyLastUsed", { AccessKeyId: id }).catch(() => undefined);
       const lastUsedDate = usage?.child("AccessKeyLastUsed").text("LastUsedDate");
       return {
         id,
@@ -131,18 +132,21 @@ export async function listAccessKeys(name: string): Promise<AccessKey[]> {
   );
 }
 
-export async function createKey(name: string): Promise<{ id: string; secret: string }> {
-  const key = (await iam("CreateAccessKey", { UserName: name })).child("AccessKey");
+export async function createAccessKey(userName: string): Promise<{ id: string; secret: string }> {
+  const key = (await callIam("CreateAccessKey", { UserName: userName })).child("AccessKey");
   return { id: key.text("AccessKeyId"), secret: key.text("SecretAccessKey") };
 }
 
-export const setActive = (name: string, id: string, isActive: boolean) =>
-  iam("UpdateAccessKey", { UserName: name, AccessKeyId: id, Status: isActive ? "Active" : "Inactive" });
+export const setAccessKeyActive = (userName: string, id: string, isActive: boolean) =>
+  callIam("UpdateAccessKey", { UserName: userName, AccessKeyId: id, Status: isActive ? "Active" : "Inactive" });
 
-export const deleteKey = (name: string, id: string) => iam("DeleteAccessKey", { UserName: name, AccessKeyId: id });
+export const deleteAccessKey = (userName: string, id: string) =>
+  callIam("DeleteAccessKey", { UserName: userName, AccessKeyId: id });
 
-export async function listGroups(name: string): Promise<string[]> {
-  return (await iam("ListGroupsForUser", { UserName: name })).members("Groups").map((node) => node.text("GroupName"));
+export async function listGroupsForUser(userName: string): Promise<string[]> {
+  return (await callIam("ListGroupsForUser", { UserName: userName }))
+    .members("Groups")
+    .map((node) => node.text("GroupName"));
 }
 
 export interface PolicyRef {
@@ -153,35 +157,35 @@ export interface PolicyRef {
 const parsePolicyRef = (node: XmlNode): PolicyRef => ({ name: node.text("PolicyName"), arn: node.text("PolicyArn") });
 
 export async function listAttachedPolicies(entity: EntityRef): Promise<PolicyRef[]> {
-  const response = await iam(`ListAttached${entity.kind}Policies`, nameParameter(entity));
+  const response = await callIam(`ListAttached${entity.kind}Policies`, nameParameter(entity));
   return response.members("AttachedPolicies").map(parsePolicyRef);
 }
 
 /** All attachable policies, both built-in and customer-managed. */
 export async function listPolicies(): Promise<PolicyRef[]> {
-  const members = (await iam("ListPolicies", { MaxItems: "1000" })).members("Policies");
+  const members = (await callIam("ListPolicies", { MaxItems: "1000" })).members("Policies");
   return members.map((node) => ({ name: node.text("PolicyName"), arn: node.text("Arn") }));
 }
 
 export const attachPolicy = (entity: EntityRef, arn: string) =>
-  iam(`Attach${entity.kind}Policy`, { ...nameParameter(entity), PolicyArn: arn });
+  callIam(`Attach${entity.kind}Policy`, { ...nameParameter(entity), PolicyArn: arn });
 export const detachPolicy = (entity: EntityRef, arn: string) =>
-  iam(`Detach${entity.kind}Policy`, { ...nameParameter(entity), PolicyArn: arn });
+  callIam(`Detach${entity.kind}Policy`, { ...nameParameter(entity), PolicyArn: arn });
 
 export async function listInlinePolicies(entity: EntityRef): Promise<string[]> {
-  const response = await iam(`List${entity.kind}Policies`, nameParameter(entity));
+  const response = await callIam(`List${entity.kind}Policies`, nameParameter(entity));
   return response.members("PolicyNames").map((node) => node.text());
 }
 
-export async function getInlinePolicy(entity: EntityRef, policy: string): Promise<string> {
-  const response = await iam(`Get${entity.kind}Policy`, { ...nameParameter(entity), PolicyName: policy });
-  return formatDocument(response.text("PolicyDocument"));
+export async function getInlinePolicy(entity: EntityRef, policyName: string): Promise<string> {
+  const response = await callIam(`Get${entity.kind}Policy`, { ...nameParameter(entity), PolicyName: policyName });
+  return formatPolicyDocument(response.text("PolicyDocument"));
 }
 
-export const putInlinePolicy = (entity: EntityRef, policy: string, text: string) =>
-  iam(`Put${entity.kind}Policy`, { ...nameParameter(entity), PolicyName: policy, PolicyDocument: text });
-export const deleteInlinePolicy = (entity: EntityRef, policy: string) =>
-  iam(`Delete${entity.kind}Policy`, { ...nameParameter(entity), PolicyName: policy });
+export const putInlinePolicy = (entity: EntityRef, policyName: string, text: string) =>
+  callIam(`Put${entity.kind}Policy`, { ...nameParameter(entity), PolicyName: policyName, PolicyDocument: text });
+export const deleteInlinePolicy = (entity: EntityRef, policyName: string) =>
+  callIam(`Delete${entity.kind}Policy`, { ...nameParameter(entity), PolicyName: policyName });
 
 /** Maximum number of members that one call of `deleteEntity` removes. Deleting a larger group takes several calls. */
 const REMOVED_MEMBERS_MAX = 10_000;
@@ -190,14 +194,14 @@ const REMOVED_MEMBERS_MAX = 10_000;
 export async function deleteEntity(entity: EntityRef): Promise<void> {
   const { kind, name } = entity;
   if (kind === "User") {
-    for (const key of await listAccessKeys(name)) await deleteKey(name, key.id);
-    for (const group of await listGroups(name)) await removeMember(group, name);
+    for (const key of await listAccessKeys(name)) await deleteAccessKey(name, key.id);
+    for (const group of await listGroupsForUser(name)) await removeUserFromGroup(group, name);
   }
   if (kind === "Group") {
-    const { items } = await listAll((marker) => listMembers(name, marker), REMOVED_MEMBERS_MAX);
-    for (const user of items) await removeMember(name, user.name);
+    const { items } = await listUpTo((marker) => listGroupMembers(name, marker), REMOVED_MEMBERS_MAX);
+    for (const user of items) await removeUserFromGroup(name, user.name);
   }
   for (const policy of await listAttachedPolicies(entity)) await detachPolicy(entity, policy.arn);
   for (const policy of await listInlinePolicies(entity)) await deleteInlinePolicy(entity, policy);
-  await iam(`Delete${kind}`, nameParameter(entity));
+  await callIam(`Delete${kind}`, nameParameter(entity));
 }

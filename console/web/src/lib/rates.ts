@@ -1,13 +1,13 @@
 // Request rates, computed from samples of a gateway's counters.
 import type { Traffic } from "./admin.ts";
 
-export interface Rate {
+export interface OperationRate {
   operation: string;
   perSecond: number;
   errorsPerSecond: number;
   p50: number | null;
   p99: number | null;
-  total: number;
+  requestCount: number;
 }
 
 /** Statistics per S3 operation. Falls back to the total GET and PUT counters if the gateway reports none. */
@@ -25,27 +25,27 @@ function requestStats({ requests, counters }: Traffic): NonNullable<Traffic["req
  * Rates by operation, busiest first. If there is no earlier sample from the same process, the rates are averages since
  * the gateway started.
  */
-export function requestRates(before: Traffic | undefined, after: Traffic): Rate[] {
+export function requestRates(before: Traffic | undefined, after: Traffic): OperationRate[] {
   const isSameProcess = before && before.gateway === after.gateway && before.uptime_seconds < after.uptime_seconds;
   const seconds = isSameProcess ? after.uptime_seconds - before.uptime_seconds : after.uptime_seconds;
-  const byOperation = new Map<string, Rate>();
+  const byOperation = new Map<string, OperationRate>();
   for (const { operation, status, count, seconds: latency } of requestStats(after)) {
     const previous =
       isSameProcess && requestStats(before).find((stats) => stats.operation === operation && stats.status === status);
     const perSecond = Math.max(0, count - (previous ? previous.count : 0)) / Math.max(seconds, 0.001);
-    const row = byOperation.get(operation) ?? {
+    const rate = byOperation.get(operation) ?? {
       operation,
       perSecond: 0,
       errorsPerSecond: 0,
       p50: null,
       p99: null,
-      total: 0,
+      requestCount: 0,
     };
-    row.perSecond += perSecond;
-    row.total += count;
-    if (status.startsWith("5")) row.errorsPerSecond += perSecond;
-    if (status.startsWith("2")) [row.p50, row.p99] = [latency.p50, latency.p99];
-    byOperation.set(operation, row);
+    rate.perSecond += perSecond;
+    rate.requestCount += count;
+    if (status.startsWith("5")) rate.errorsPerSecond += perSecond;
+    if (status.startsWith("2")) [rate.p50, rate.p99] = [latency.p50, latency.p99];
+    byOperation.set(operation, rate);
   }
-  return [...byOperation.values()].sort((a, b) => b.perSecond - a.perSecond || b.total - a.total);
+  return [...byOperation.values()].sort((a, b) => b.perSecond - a.perSecond || b.requestCount - a.requestCount);
 }

@@ -2,16 +2,16 @@
 
 import { isAddressable, s3Path } from "./encode.ts";
 import { ApiError, fetchGateway, parseError } from "./errors.ts";
-import { currentSession, now, rethrowAndCheckSession, session, signInInfo } from "./session.ts";
+import { currentSession, gatewayNow, rethrowAndCheckSession, session, signInInfo } from "./session.ts";
 import {
+  type Credentials,
   canonicalQuery,
-  type Keys,
   presignUrl,
-  type Scope,
   type Service,
+  type SigningContext,
   sha256Hex,
   signHeaders,
-  UNSIGNED,
+  UNSIGNED_PAYLOAD,
 } from "./sign.ts";
 
 export interface ApiRequest {
@@ -44,12 +44,17 @@ function assertAddressable(key: string | undefined): void {
 }
 
 async function signRequest(request: ApiRequest, service: Service, path: string): Promise<SignedRequest> {
-  const { keys, region } = await currentSession();
+  const { keys: credentials, region } = await currentSession();
   const method = request.method ?? "GET";
   const query = queryPairs(request.query);
-  const payload = request.body instanceof Blob ? UNSIGNED : sha256Hex(request.body ?? "");
-  const scope: Scope = { keys, region, service, now: now() };
-  const headers = signHeaders(scope, { method, host: location.host, path, query }, request.headers ?? {}, payload);
+  const payloadHash = request.body instanceof Blob ? UNSIGNED_PAYLOAD : sha256Hex(request.body ?? "");
+  const context: SigningContext = { credentials, region, service, now: gatewayNow() };
+  const headers = signHeaders(
+    context,
+    { method, host: location.host, path, query },
+    request.headers ?? {},
+    payloadHash,
+  );
   return { method, url: query.length ? `${path}?${canonicalQuery(query)}` : path, headers };
 }
 
@@ -74,7 +79,7 @@ export async function s3(request: ApiRequest): Promise<Response> {
 
 /** Sends a request to the admin API: a POST if there is a body, otherwise a GET. */
 export async function admin<T>(path: string, body?: unknown, signal?: AbortSignal): Promise<T> {
-  const [name, query] = path.split(/\?(.*)/s);
+  const [resourcePath, query] = path.split(/\?(.*)/s);
   const request: ApiRequest = { query: Object.fromEntries(new URLSearchParams(query ?? "")) };
   if (signal) request.signal = signal;
   if (body !== undefined) {
@@ -82,7 +87,7 @@ export async function admin<T>(path: string, body?: unknown, signal?: AbortSigna
     request.headers = { "content-type": "application/json" };
     request.body = JSON.stringify(body);
   }
-  const response = await send(request, await signRequest(request, "tenfour", `/-/admin/v1/${name}`)).catch(
+  const response = await send(request, await signRequest(request, "tenfour", `/-/admin/v1/${resourcePath}`)).catch(
     rethrowAndCheckSession,
   );
   return (await response.json()) as T;
@@ -94,12 +99,22 @@ export interface ObjectRef {
   query?: ApiRequest["query"];
 }
 
-function presign(keys: Keys | undefined, host: string, object: ObjectRef, seconds: number): string {
+function presign(
+  credentials: Credentials | undefined,
+  host: string,
+  object: ObjectRef,
+  lifetimeSeconds: number,
+): string {
   assertAddressable(object.key);
-  if (!keys) throw new ApiError("SignedOut", "You are signed out.", 403);
-  const scope: Scope = { keys, region: session.value?.region ?? "us-east-1", service: "s3", now: now() };
+  if (!credentials) throw new ApiError("SignedOut", "You are signed out.", 403);
+  const context: SigningContext = {
+    credentials,
+    region: session.value?.region ?? "us-east-1",
+    service: "s3",
+    now: gatewayNow(),
+  };
   const request = { method: "GET", host, path: s3Path(object.bucket, object.key), query: queryPairs(object.query) };
-  return presignUrl(scope, request, seconds);
+  return presignUrl(context, request, lifetimeSeconds);
 }
 
 /** A presigned URL for images, videos and downloads. Expires after an hour, or with the session. */
@@ -107,14 +122,14 @@ export const sameOriginLink = (object: ObjectRef): string => presign(session.val
 
 /** The gateway's public S3 endpoint. */
 export function s3Endpoint(): { origin: string; host: string } {
-  const s3 = signInInfo.value?.s3;
-  if (!s3) return { origin: location.origin, host: location.host };
-  const { origin, host } = new URL(`${s3.tls ? "https" : "http"}://${location.hostname}:${s3.port}`);
+  const endpoint = signInInfo.value?.s3;
+  if (!endpoint) return { origin: location.origin, host: location.host };
+  const { origin, host } = new URL(`${endpoint.tls ? "https" : "http"}://${location.hostname}:${endpoint.port}`);
   return { origin, host };
 }
 
 /** A presigned GET URL at the public S3 endpoint. */
-export function shareLink(object: ObjectRef, seconds: number, keys: Keys): string {
+export function shareLink(object: ObjectRef, lifetimeSeconds: number, credentials: Credentials): string {
   const { origin, host } = s3Endpoint();
-  return origin + presign(keys, host, object, seconds);
+  return origin + presign(credentials, host, object, lifetimeSeconds);
 }

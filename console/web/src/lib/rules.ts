@@ -28,14 +28,14 @@ export async function getRules<Rule>(bucket: string, format: RuleFormat<Rule>): 
 export async function changeRule<Rule>(
   bucket: string,
   format: RuleFormat<Rule>,
-  before: Rule | undefined,
-  after: Rule | undefined,
+  oldRule: Rule | undefined,
+  newRule: Rule | undefined,
 ): Promise<void> {
   const rules = await getRules(bucket, format);
-  const index = before ? rules.findIndex((rule) => JSON.stringify(rule) === JSON.stringify(before)) : rules.length;
+  const index = oldRule ? rules.findIndex((rule) => JSON.stringify(rule) === JSON.stringify(oldRule)) : rules.length;
   if (index < 0)
     throw new ApiError("Conflict", "This rule has been changed elsewhere. Reload the page to see it.", 409);
-  rules.splice(index, 1, ...(after ? [after] : []));
+  rules.splice(index, 1, ...(newRule ? [newRule] : []));
   const query = { [format.subresource]: "" };
   const isNotification = format.subresource === "notification";
   if (!rules.length && !isNotification) {
@@ -44,11 +44,11 @@ export async function changeRule<Rule>(
   }
   const elements = rules.map((rule) => xmlGroup(format.ruleElement, ...format.serialize(rule)));
   // Skip target validation when removing a rule, so that another rule's unreachable target cannot block the removal.
-  const headers = isNotification && !after ? { "x-amz-skip-destination-validation": "true" } : {};
+  const headers = isNotification && !newRule ? { "x-amz-skip-destination-validation": "true" } : {};
   await putXml({ bucket, query }, `<${format.rootElement}>${elements.join("")}</${format.rootElement}>`, headers);
 }
 
-const texts = (node: XmlNode, name: string): string[] => node.children(name).map((child) => child.text());
+const childTexts = (node: XmlNode, name: string): string[] => node.children(name).map((child) => child.text());
 const xmlList = (name: string, values: string[]): string => values.map((value) => xmlText(name, value.trim())).join("");
 
 export interface LifecycleRule {
@@ -56,18 +56,18 @@ export interface LifecycleRule {
   isEnabled: boolean;
   prefix: string;
   tags: [string, string][];
-  largerThan: string;
-  smallerThan: string;
+  largerThanBytes: string;
+  smallerThanBytes: string;
   expirationDays: string;
   /** `YYYY-MM-DD`. */
   expirationDate: string;
   removesDeleteMarkers: boolean;
   noncurrentDays: string;
-  keptVersions: string;
-  uploadDays: string;
+  keptVersionCount: string;
+  abortUploadDays: string;
 }
 
-export const LIFECYCLE: RuleFormat<LifecycleRule> = {
+export const LIFECYCLE_FORMAT: RuleFormat<LifecycleRule> = {
   subresource: "lifecycle",
   rootElement: "LifecycleConfiguration",
   ruleElement: "Rule",
@@ -79,14 +79,14 @@ export const LIFECYCLE: RuleFormat<LifecycleRule> = {
       isEnabled: node.text("Status") === "Enabled",
       prefix: filter.text("Prefix") || node.text("Prefix"),
       tags: filter.children("Tag").map((tag) => [tag.text("Key"), tag.text("Value")]),
-      largerThan: filter.text("ObjectSizeGreaterThan"),
-      smallerThan: filter.text("ObjectSizeLessThan"),
+      largerThanBytes: filter.text("ObjectSizeGreaterThan"),
+      smallerThanBytes: filter.text("ObjectSizeLessThan"),
       expirationDays: expiration.text("Days"),
       expirationDate: expiration.text("Date").slice(0, 10),
       removesDeleteMarkers: expiration.text("ExpiredObjectDeleteMarker") === "true",
       noncurrentDays: noncurrent.text("NoncurrentDays"),
-      keptVersions: noncurrent.text("NewerNoncurrentVersions"),
-      uploadDays: node.child("AbortIncompleteMultipartUpload").text("DaysAfterInitiation"),
+      keptVersionCount: noncurrent.text("NewerNoncurrentVersions"),
+      abortUploadDays: node.child("AbortIncompleteMultipartUpload").text("DaysAfterInitiation"),
     };
   },
   serialize: (rule) => {
@@ -95,15 +95,15 @@ export const LIFECYCLE: RuleFormat<LifecycleRule> = {
       // Send even unnamed tags, so that the server rejects the rule. Without the tag, the rule would delete more
       // objects than intended.
       ...rule.tags.map(([key, value]) => `<Tag><Key>${escapeXml(key)}</Key><Value>${escapeXml(value)}</Value></Tag>`),
-      xmlText("ObjectSizeGreaterThan", rule.largerThan),
-      xmlText("ObjectSizeLessThan", rule.smallerThan),
+      xmlText("ObjectSizeGreaterThan", rule.largerThanBytes),
+      xmlText("ObjectSizeLessThan", rule.smallerThanBytes),
     ].filter(Boolean);
     const expiration = [
       xmlText("Days", rule.expirationDays),
       xmlText("Date", rule.expirationDate && `${rule.expirationDate}T00:00:00Z`),
       xmlText("ExpiredObjectDeleteMarker", rule.removesDeleteMarkers ? "true" : ""),
     ];
-    const hasOtherActions = Boolean(rule.noncurrentDays || rule.uploadDays);
+    const hasOtherActions = Boolean(rule.noncurrentDays || rule.abortUploadDays);
     return [
       xmlText("ID", rule.id),
       xmlText("Status", rule.isEnabled ? "Enabled" : "Disabled"),
@@ -115,9 +115,9 @@ export const LIFECYCLE: RuleFormat<LifecycleRule> = {
       xmlGroup(
         "NoncurrentVersionExpiration",
         xmlText("NoncurrentDays", rule.noncurrentDays),
-        xmlText("NewerNoncurrentVersions", rule.keptVersions),
+        xmlText("NewerNoncurrentVersions", rule.keptVersionCount),
       ),
-      xmlGroup("AbortIncompleteMultipartUpload", xmlText("DaysAfterInitiation", rule.uploadDays)),
+      xmlGroup("AbortIncompleteMultipartUpload", xmlText("DaysAfterInitiation", rule.abortUploadDays)),
     ];
   },
 };
@@ -131,16 +131,16 @@ export interface CorsRule {
   maxAgeSeconds: string;
 }
 
-export const CORS: RuleFormat<CorsRule> = {
+export const CORS_FORMAT: RuleFormat<CorsRule> = {
   subresource: "cors",
   rootElement: "CORSConfiguration",
   ruleElement: "CORSRule",
   parse: (node) => ({
     id: node.text("ID"),
-    origins: texts(node, "AllowedOrigin"),
-    methods: texts(node, "AllowedMethod"),
-    allowedHeaders: texts(node, "AllowedHeader"),
-    exposedHeaders: texts(node, "ExposeHeader"),
+    origins: childTexts(node, "AllowedOrigin"),
+    methods: childTexts(node, "AllowedMethod"),
+    allowedHeaders: childTexts(node, "AllowedHeader"),
+    exposedHeaders: childTexts(node, "ExposeHeader"),
     maxAgeSeconds: node.text("MaxAgeSeconds"),
   }),
   serialize: (rule) => [
@@ -161,7 +161,7 @@ export interface EventRule {
   suffix: string;
 }
 
-export const EVENTS: RuleFormat<EventRule> = {
+export const EVENT_FORMAT: RuleFormat<EventRule> = {
   subresource: "notification",
   rootElement: "NotificationConfiguration",
   ruleElement: "QueueConfiguration",
@@ -172,7 +172,7 @@ export const EVENTS: RuleFormat<EventRule> = {
     return {
       id: node.text("Id"),
       targetArn: node.text("Queue"),
-      events: texts(node, "Event"),
+      events: childTexts(node, "Event"),
       prefix: filter("prefix"),
       suffix: filter("suffix"),
     };

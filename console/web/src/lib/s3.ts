@@ -13,20 +13,20 @@ export interface Page<T> {
 }
 
 /** A folder, an object, or an object version. */
-export interface Entry {
+export interface ListingEntry {
   key: string;
   isFolder: boolean;
   bytes: number;
   modified?: Date | undefined;
   /** Set only in listings of versions. */
-  version?: string | undefined;
+  versionId?: string | undefined;
   isLatest?: boolean;
   isDeleteMarker?: boolean;
 }
 
 export const PAGE_SIZE = 200;
 /** S3's limit on the keys in a DeleteObjects request or in a page of a listing. */
-export const KEYS_MAX = 1000;
+export const KEYS_PER_REQUEST_MAX = 1000;
 
 export async function s3Xml(request: ApiRequest): Promise<XmlNode> {
   return parseXml(await (await s3(request)).text());
@@ -37,12 +37,12 @@ const lastModified = (node: XmlNode): Date | undefined => {
   return text ? new Date(text) : undefined;
 };
 
-const commonPrefixes = (response: XmlNode): Entry[] =>
+const commonPrefixes = (response: XmlNode): ListingEntry[] =>
   response
     .children("CommonPrefixes")
     .map((node) => ({ key: decodeListingKey(node.text("Prefix")), isFolder: true, bytes: 0 }));
 
-const byKey = (a: Entry, b: Entry): number => (a.key < b.key ? -1 : a.key > b.key ? 1 : 0);
+const byKey = (a: ListingEntry, b: ListingEntry): number => (a.key < b.key ? -1 : a.key > b.key ? 1 : 0);
 
 export interface ListOptions {
   bucket: string;
@@ -55,7 +55,7 @@ export interface ListOptions {
   signal?: AbortSignal;
 }
 
-export async function listObjects(options: ListOptions): Promise<Page<Entry>> {
+export async function listObjects(options: ListOptions): Promise<Page<ListingEntry>> {
   const query = {
     "list-type": "2",
     "encoding-type": "url",
@@ -78,16 +78,16 @@ export async function listObjects(options: ListOptions): Promise<Page<Entry>> {
 }
 
 /** Lists object versions. The continuation token is a JSON array of the key marker and the version id marker. */
-export async function listVersions(options: ListOptions): Promise<Page<Entry>> {
-  const [key, version] = options.token ? (JSON.parse(options.token) as [string, string]) : [];
+export async function listVersions(options: ListOptions): Promise<Page<ListingEntry>> {
+  const [keyMarker, versionIdMarker] = options.token ? (JSON.parse(options.token) as [string, string]) : [];
   const query = {
     versions: "",
     "encoding-type": "url",
     prefix: options.prefix,
     delimiter: options.recursive ? undefined : "/",
     "max-keys": String(options.limit ?? PAGE_SIZE),
-    "key-marker": key || undefined,
-    "version-id-marker": version || undefined,
+    "key-marker": keyMarker || undefined,
+    "version-id-marker": versionIdMarker || undefined,
   };
   const response = await s3Xml({ bucket: options.bucket, query });
   const nodes = response.children().filter((node) => node.name === "Version" || node.name === "DeleteMarker");
@@ -96,20 +96,20 @@ export async function listVersions(options: ListOptions): Promise<Page<Entry>> {
     isFolder: false,
     bytes: Number(node.text("Size") || 0),
     modified: lastModified(node),
-    version: node.text("VersionId"),
+    versionId: node.text("VersionId"),
     isLatest: node.text("IsLatest") === "true",
     isDeleteMarker: node.name === "DeleteMarker",
   }));
-  const next = [decodeListingKey(response.text("NextKeyMarker")), response.text("NextVersionIdMarker")];
+  const nextMarkers = [decodeListingKey(response.text("NextKeyMarker")), response.text("NextVersionIdMarker")];
   const isTruncated = response.text("IsTruncated") === "true";
   return {
     items: [...commonPrefixes(response), ...items].sort(byKey),
-    next: isTruncated ? JSON.stringify(next) : undefined,
+    next: isTruncated ? JSON.stringify(nextMarkers) : undefined,
   };
 }
 
 /** Loads pages until there are at least `limit` items or the listing ends. `next` is set if more items remain. */
-export async function listAll<T>(
+export async function listUpTo<T>(
   load: (token: string | undefined) => Promise<Page<T>>,
   limit: number,
 ): Promise<Page<T>> {
@@ -125,10 +125,10 @@ export async function listAll<T>(
 
 export interface ObjectInfo {
   bytes: number;
-  type: string;
+  contentType: string;
   modified: string;
   etag: string;
-  version?: string | undefined;
+  versionId?: string | undefined;
   /** User metadata, and other response headers worth displaying. */
   headers: [string, string][];
 }
@@ -136,14 +136,14 @@ export interface ObjectInfo {
 const DISPLAYED_HEADERS =
   /^(x-amz-meta-|x-amz-server-side-|x-amz-storage-|x-amz-object-lock-|x-amz-expiration|cache-control|content-(encoding|language|disposition))/;
 
-export async function headObject(bucket: string, key: string, version?: string): Promise<ObjectInfo> {
-  const { headers } = await s3({ method: "HEAD", bucket, key, query: { versionId: version } });
+export async function headObject(bucket: string, key: string, versionId?: string): Promise<ObjectInfo> {
+  const { headers } = await s3({ method: "HEAD", bucket, key, query: { versionId } });
   return {
     bytes: Number(headers.get("content-length") ?? 0),
-    type: headers.get("content-type") ?? "",
+    contentType: headers.get("content-type") ?? "",
     modified: headers.get("last-modified") ?? "",
     etag: (headers.get("etag") ?? "").replaceAll('"', ""),
-    version: headers.get("x-amz-version-id") ?? undefined,
+    versionId: headers.get("x-amz-version-id") ?? undefined,
     headers: [...headers].filter(([name]) => DISPLAYED_HEADERS.test(name)),
   };
 }
@@ -151,11 +151,11 @@ export async function headObject(bucket: string, key: string, version?: string):
 export async function readFirstBytes(
   bucket: string,
   key: string,
-  bytes: number,
-  version?: string,
+  byteCount: number,
+  versionId?: string,
 ): Promise<Uint8Array> {
-  const headers = { range: `bytes=0-${bytes - 1}` };
-  const response = await s3({ bucket, key, query: { versionId: version }, headers });
+  const headers = { range: `bytes=0-${byteCount - 1}` };
+  const response = await s3({ bucket, key, query: { versionId }, headers });
   return new Uint8Array(await response.arrayBuffer());
 }
 
@@ -164,23 +164,27 @@ export async function readFirstBytes(
 const isXmlSafe = (key: string): boolean => !/[\u0000-\u0008\u000b\u000c\u000e-\u001f\ufffe\uffff]/.test(key);
 
 /** Deletes up to `KEYS_MAX` objects or versions. */
-export async function deleteObjects(bucket: string, entries: Pick<Entry, "key" | "version">[]): Promise<void> {
-  const xmlUnsafe = entries.filter(({ key }) => !isXmlSafe(key) && isAddressable(key));
-  for (const { key, version } of xmlUnsafe) await s3({ method: "DELETE", bucket, key, query: { versionId: version } });
-  const batch = entries.filter((entry) => !xmlUnsafe.includes(entry));
+export async function deleteObjects(bucket: string, entries: Pick<ListingEntry, "key" | "versionId">[]): Promise<void> {
+  const xmlUnsafeEntries = entries.filter(({ key }) => !isXmlSafe(key) && isAddressable(key));
+  for (const { key, versionId } of xmlUnsafeEntries) await s3({ method: "DELETE", bucket, key, query: { versionId } });
+  const batch = entries.filter((entry) => !xmlUnsafeEntries.includes(entry));
   if (!batch.length) return;
-  const elements = batch.map(({ key, version }) => {
-    const id = version ? `<VersionId>${escapeXml(version)}</VersionId>` : "";
-    return `<Object><Key>${escapeXml(key)}</Key>${id}</Object>`;
+  const elements = batch.map(({ key, versionId }) => {
+    const versionElement = versionId ? `<VersionId>${escapeXml(versionId)}</VersionId>` : "";
+    return `<Object><Key>${escapeXml(key)}</Key>${versionElement}</Object>`;
   });
   const body = `<Delete xmlns="http://s3.amazonaws.com/doc/2006-03-01/"><Quiet>true</Quiet>${elements.join("")}</Delete>`;
   const headers = { "content-type": "application/xml", "x-amz-checksum-sha256": base64(sha256(utf8(body))) };
   const response = await s3Xml({ method: "POST", bucket, query: { delete: "" }, headers, body });
   const errors = response.children("Error");
-  const first = errors[0];
-  if (first) {
-    const others = errors.length > 1 ? ` ${errors.length - 1} more could not be deleted.` : "";
-    throw new ApiError(first.text("Code"), `${first.text("Key")}: ${first.text("Message")}.${others}`, 403);
+  const firstError = errors[0];
+  if (firstError) {
+    const otherErrorsNote = errors.length > 1 ? ` ${errors.length - 1} more could not be deleted.` : "";
+    throw new ApiError(
+      firstError.text("Code"),
+      `${firstError.text("Key")}: ${firstError.text("Message")}.${otherErrorsNote}`,
+      403,
+    );
   }
 }
 
@@ -188,14 +192,14 @@ export async function deleteObjects(bucket: string, entries: Pick<Entry, "key" |
 export async function deletePrefix(
   bucket: string,
   prefix: string,
-  onProgress: (deleted: number) => void,
+  onProgress: (deletedCount: number) => void,
 ): Promise<void> {
-  let deleted = 0;
+  let deletedCount = 0;
   for (;;) {
-    const { items, next } = await listObjects({ bucket, prefix, recursive: true, limit: KEYS_MAX });
+    const { items, next } = await listObjects({ bucket, prefix, recursive: true, limit: KEYS_PER_REQUEST_MAX });
     if (items.length) await deleteObjects(bucket, items);
-    deleted += items.length;
-    onProgress(deleted);
+    deletedCount += items.length;
+    onProgress(deletedCount);
     if (!next) return;
   }
 }
@@ -226,8 +230,10 @@ export async function putTags(
     await s3({ ...resource, method: "DELETE" });
     return;
   }
-  const set = tags.map(([name, value]) => `<Tag><Key>${escapeXml(name)}</Key><Value>${escapeXml(value)}</Value></Tag>`);
-  await putXml(resource, `<Tagging><TagSet>${set.join("")}</TagSet></Tagging>`);
+  const tagElements = tags.map(
+    ([name, value]) => `<Tag><Key>${escapeXml(name)}</Key><Value>${escapeXml(value)}</Value></Tag>`,
+  );
+  await putXml(resource, `<Tagging><TagSet>${tagElements.join("")}</TagSet></Tagging>`);
 }
 
 /** Writes an XML subresource of a bucket or an object. S3 requires a checksum on such requests. */

@@ -2,12 +2,12 @@
 // the page is closed or reloaded.
 
 import { ApiError, fetchGateway, isCredentialError, parseError } from "./errors.ts";
-import { type Keys, type Service, sha256Hex, signHeaders } from "./sign.ts";
+import { type Credentials, type Service, sha256Hex, signHeaders } from "./sign.ts";
 import { Store } from "./store.ts";
 import { parseXml, type XmlNode } from "./xml.ts";
 
 export interface Session {
-  keys: Keys;
+  keys: Credentials;
   /** Expiry in milliseconds since the epoch; unknown if the user signed in with temporary credentials. */
   expiresAtMs?: number;
   region: string;
@@ -35,12 +35,12 @@ export const signOutReason = new Store("");
 export const signInInfo = new Store<SignInInfo | undefined>(undefined);
 
 /** The credentials that the user entered. Never stored. */
-let signInKeys: Keys | undefined;
+let signInCredentials: Credentials | undefined;
 /** The gateway's clock minus the local clock. */
 let clockOffsetMs = 0;
 let pendingRenewal: Promise<void> | undefined;
 
-export const now = (): Date => new Date(Date.now() + clockOffsetMs);
+export const gatewayNow = (): Date => new Date(Date.now() + clockOffsetMs);
 
 /**
  * Fetches the sign-in information and measures the clock offset. Signatures use the gateway's time, since the local
@@ -63,14 +63,14 @@ function loadSession(): Session | undefined {
 }
 
 /** Activates a session, which may come from another tab. */
-export function setSession(next: Session): void {
-  sessionStorage.setItem(STORAGE_KEY, JSON.stringify(next));
-  session.value = next;
+export function setSession(newSession: Session): void {
+  sessionStorage.setItem(STORAGE_KEY, JSON.stringify(newSession));
+  session.value = newSession;
 }
 
 /** Ends the session in this tab. */
 export function clearSession(reason = ""): void {
-  signInKeys = undefined;
+  signInCredentials = undefined;
   sessionStorage.removeItem(STORAGE_KEY);
   signOutReason.value = reason;
   session.value = undefined;
@@ -81,33 +81,40 @@ export async function callQueryApi(
   service: Service,
   action: string,
   parameters: Record<string, string>,
-  keys: Keys | undefined,
+  credentials: Credentials | undefined,
 ): Promise<XmlNode> {
   const version = service === "iam" ? "2010-05-08" : "2011-06-15";
   const body = new URLSearchParams({ Action: action, Version: version, ...parameters }).toString();
-  const type = { "content-type": "application/x-www-form-urlencoded" };
-  const scope = keys && { keys, region: "us-east-1", service, now: now() };
+  const contentTypeHeader = { "content-type": "application/x-www-form-urlencoded" };
+  const signingContext = credentials && { credentials, region: "us-east-1", service, now: gatewayNow() };
   const request = { method: "POST", host: location.host, path: "/", query: [] };
-  const headers = scope ? signHeaders(scope, request, type, sha256Hex(body)) : type;
+  const headers = signingContext
+    ? signHeaders(signingContext, request, contentTypeHeader, sha256Hex(body))
+    : contentTypeHeader;
   const response = await fetchGateway("/", { method: "POST", headers, body });
   const text = await response.text();
   if (!response.ok) throw parseError(response.status, text);
   return parseXml(text).child(`${action}Result`);
 }
 
-function parseCredentials(result: XmlNode): { keys: Keys; expiresAtMs: number } {
+function parseCredentials(result: XmlNode): { keys: Credentials; expiresAtMs: number } {
   const issued = result.child("Credentials");
-  const keys = {
+  const credentials = {
     accessKey: issued.text("AccessKeyId"),
     secretKey: issued.text("SecretAccessKey"),
     token: issued.text("SessionToken"),
   };
-  return { keys, expiresAtMs: Date.parse(issued.text("Expiration")) - clockOffsetMs };
+  return { keys: credentials, expiresAtMs: Date.parse(issued.text("Expiration")) - clockOffsetMs };
 }
 
-async function startSession(keys: Keys, region: string): Promise<void> {
-  const issued = await callQueryApi("sts", "GetSessionToken", { DurationSeconds: String(SESSION_SECONDS) }, keys);
-  setSession({ ...parseCredentials(issued), region, accessKey: keys.accessKey });
+async function startSession(credentials: Credentials, region: string): Promise<void> {
+  const issued = await callQueryApi(
+    "sts",
+    "GetSessionToken",
+    { DurationSeconds: String(SESSION_SECONDS) },
+    credentials,
+  );
+  setSession({ ...parseCredentials(issued), region, accessKey: credentials.accessKey });
 }
 
 /** Replaces the gateway's developer-oriented authentication errors with messages for users. */
@@ -120,17 +127,17 @@ function explainSignInError(error: unknown): unknown {
   return error;
 }
 
-export async function signIn(keys: Keys): Promise<void> {
+export async function signIn(credentials: Credentials): Promise<void> {
   const region = signInInfo.value?.region ?? "us-east-1";
   try {
-    if (keys.token) {
+    if (credentials.token) {
       // Temporary credentials cannot request a session token, so only validate them.
-      await callQueryApi("sts", "GetCallerIdentity", {}, keys);
-      setSession({ keys, region, accessKey: keys.accessKey });
+      await callQueryApi("sts", "GetCallerIdentity", {}, credentials);
+      setSession({ keys: credentials, region, accessKey: credentials.accessKey });
     } else {
-      await startSession(keys, region);
+      await startSession(credentials, region);
     }
-    signInKeys = keys;
+    signInCredentials = credentials;
     signOutReason.value = "";
   } catch (error) {
     throw explainSignInError(error);
@@ -138,22 +145,27 @@ export async function signIn(keys: Keys): Promise<void> {
 }
 
 /** Signs in with an OpenID Connect ID token. */
-export async function signInWithToken(token: string, role: string): Promise<void> {
+export async function signInWithIdToken(idToken: string, roleArn: string): Promise<void> {
   const region = signInInfo.value?.region ?? "us-east-1";
-  const parameters = { RoleArn: role, RoleSessionName: "console", WebIdentityToken: token, DurationSeconds: "3600" };
+  const parameters = {
+    RoleArn: roleArn,
+    RoleSessionName: "console",
+    WebIdentityToken: idToken,
+    DurationSeconds: "3600",
+  };
   const issued = parseCredentials(await callQueryApi("sts", "AssumeRoleWithWebIdentity", parameters, undefined));
-  signInKeys = issued.keys;
+  signInCredentials = issued.keys;
   setSession({ ...issued, region, accessKey: issued.keys.accessKey });
 }
 
 /** Starts a new session with the secret key that the user entered again after a page reload. */
-export async function unlock(secretKey: string): Promise<void> {
+export async function reauthenticate(secretKey: string): Promise<void> {
   const activeSession = session.value;
   if (!activeSession) return;
-  const keys = { accessKey: activeSession.accessKey, secretKey };
+  const credentials = { accessKey: activeSession.accessKey, secretKey };
   try {
-    await startSession(keys, activeSession.region);
-    signInKeys = keys;
+    await startSession(credentials, activeSession.region);
+    signInCredentials = credentials;
   } catch (error) {
     throw explainSignInError(error);
   }
@@ -162,8 +174,8 @@ export async function unlock(secretKey: string): Promise<void> {
 /**
  * The credentials that the user entered, if still available. Needed for IAM, and for links that outlast the session.
  */
-export const getSignInKeys = (): Keys | undefined =>
-  signInKeys ?? (session.value?.keys.accessKey === session.value?.accessKey ? session.value?.keys : undefined);
+export const getSignInCredentials = (): Credentials | undefined =>
+  signInCredentials ?? (session.value?.keys.accessKey === session.value?.accessKey ? session.value?.keys : undefined);
 
 /**
  * Returns the session that signs requests. Renews the session if it expires soon and the long-term key is in memory.
@@ -172,8 +184,8 @@ export async function currentSession(): Promise<Session> {
   const activeSession = session.value;
   if (!activeSession) throw new ApiError("SignedOut", "You are signed out.", 403);
   const remainingMs = (activeSession.expiresAtMs ?? Number.POSITIVE_INFINITY) - Date.now();
-  if (remainingMs < RENEWAL_MARGIN_MS && signInKeys && !signInKeys.token) {
-    pendingRenewal ??= startSession(signInKeys, activeSession.region).finally(() => {
+  if (remainingMs < RENEWAL_MARGIN_MS && signInCredentials && !signInCredentials.token) {
+    pendingRenewal ??= startSession(signInCredentials, activeSession.region).finally(() => {
       pendingRenewal = undefined;
     });
     await pendingRenewal.catch(rethrowAndCheckSession);
@@ -189,18 +201,18 @@ const CREDENTIAL_CHECK_INTERVAL_MS = 10_000;
 let lastCheckMs = 0;
 
 /** Asks STS whether the credentials are still valid, because S3 reports a disabled key only as AccessDenied. */
-function checkCredentials(): void {
-  const keys = session.value?.keys;
-  if (!keys || Date.now() - lastCheckMs < CREDENTIAL_CHECK_INTERVAL_MS) return;
+function endSessionIfRevoked(): void {
+  const credentials = session.value?.keys;
+  if (!credentials || Date.now() - lastCheckMs < CREDENTIAL_CHECK_INTERVAL_MS) return;
   lastCheckMs = Date.now();
-  callQueryApi("sts", "GetCallerIdentity", {}, keys)
+  callQueryApi("sts", "GetCallerIdentity", {}, credentials)
     .catch((error: unknown) => isCredentialError(error) && rethrowAndCheckSession(error))
     .catch(() => undefined);
 }
 
 /** Rethrows a request's error, and ends the session if its credentials are no longer valid. */
 export function rethrowAndCheckSession(error: unknown): never {
-  if (error instanceof ApiError && error.code === "AccessDenied") checkCredentials();
+  if (error instanceof ApiError && error.code === "AccessDenied") endSessionIfRevoked();
   if (isCredentialError(error) && session.value) {
     clearSession(
       `The access key ${session.value.accessKey} is no longer valid: its session expired, or the key was disabled or deleted.`,

@@ -7,7 +7,7 @@ import { putXml, s3Xml } from "./s3.ts";
 import { XmlNode } from "./xml.ts";
 
 /** Error codes that mean that a setting is absent. */
-const NOT_CONFIGURED = [
+const NOT_CONFIGURED_CODES = [
   "NoSuchBucketPolicy",
   "NoSuchPublicAccessBlockConfiguration",
   "ObjectLockConfigurationNotFoundError",
@@ -18,14 +18,14 @@ const NOT_CONFIGURED = [
 
 async function withDefault<T>(fallback: T, request: Promise<T>): Promise<T> {
   return request.catch((error: unknown) => {
-    if (error instanceof ApiError && NOT_CONFIGURED.includes(error.code)) return fallback;
+    if (error instanceof ApiError && NOT_CONFIGURED_CODES.includes(error.code)) return fallback;
     throw error;
   });
 }
 
 /** Reads a subresource of a bucket; an empty node if it is not configured. */
-export const getSetting = (bucket: string, name: string): Promise<XmlNode> =>
-  withDefault(new XmlNode(undefined), s3Xml({ bucket, query: { [name]: "" } }));
+export const getSetting = (bucket: string, subresource: string): Promise<XmlNode> =>
+  withDefault(new XmlNode(undefined), s3Xml({ bucket, query: { [subresource]: "" } }));
 
 export type Versioning = "Enabled" | "Suspended" | "";
 

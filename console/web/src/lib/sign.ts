@@ -4,7 +4,7 @@ import { hmac } from "@noble/hashes/hmac.js";
 import { sha256 } from "@noble/hashes/sha2.js";
 import { hex, uriEncode, utf8 } from "./encode.ts";
 
-export interface Keys {
+export interface Credentials {
   accessKey: string;
   secretKey: string;
   /** The session token of temporary credentials. */
@@ -13,14 +13,14 @@ export interface Keys {
 
 export type Service = "s3" | "iam" | "sts" | "tenfour";
 
-export interface Scope {
-  keys: Keys;
+export interface SigningContext {
+  credentials: Credentials;
   region: string;
   service: Service;
   now: Date;
 }
 
-export interface Signable {
+export interface SignableRequest {
   method: string;
   host: string;
   /** Already percent-encoded. */
@@ -28,7 +28,7 @@ export interface Signable {
   query: [string, string][];
 }
 
-export const UNSIGNED = "UNSIGNED-PAYLOAD";
+export const UNSIGNED_PAYLOAD = "UNSIGNED-PAYLOAD";
 /** SigV4's limit on the lifetime of a presigned URL. */
 export const PRESIGNED_SECONDS_MAX = 7 * 24 * 3600;
 
@@ -39,10 +39,10 @@ const amzDate = (now: Date): string => now.toISOString().replace(/[-:]|\.\d+/g, 
 /** Caches the last signing key, because a share page needs thousands of signatures with the same key. */
 let cachedKey: { cacheKey: string; key: Uint8Array } | undefined;
 
-function signingKey({ keys, region, service }: Scope, date: string): Uint8Array {
-  const cacheKey = JSON.stringify([keys.secretKey, date, region, service]);
+function signingKey({ credentials, region, service }: SigningContext, date: string): Uint8Array {
+  const cacheKey = JSON.stringify([credentials.secretKey, date, region, service]);
   if (cachedKey?.cacheKey === cacheKey) return cachedKey.key;
-  let key: Uint8Array = utf8(`AWS4${keys.secretKey}`);
+  let key: Uint8Array = utf8(`AWS4${credentials.secretKey}`);
   for (const part of [date, region, service, "aws4_request"]) key = hmac(sha256, key, utf8(part));
   cachedKey = { cacheKey, key };
   return key;
@@ -57,8 +57,13 @@ export function canonicalQuery(query: [string, string][]): string {
     .join("&");
 }
 
-function signature(scope: Scope, request: Signable, headers: [string, string][], payload: string): string {
-  const timestamp = amzDate(scope.now);
+function computeSignature(
+  context: SigningContext,
+  request: SignableRequest,
+  headers: [string, string][],
+  payloadHash: string,
+): string {
+  const timestamp = amzDate(context.now);
   const date = timestamp.slice(0, 8);
   const canonicalRequest = [
     request.method,
@@ -67,48 +72,48 @@ function signature(scope: Scope, request: Signable, headers: [string, string][],
     ...headers.map(([name, value]) => `${name}:${value.trim().replace(/ +/g, " ")}`),
     "",
     headers.map(([name]) => name).join(";"),
-    payload,
+    payloadHash,
   ].join("\n");
-  const text = `AWS4-HMAC-SHA256\n${timestamp}\n${date}/${scope.region}/${scope.service}/aws4_request\n${sha256Hex(canonicalRequest)}`;
-  return hex(hmac(sha256, signingKey(scope, date), utf8(text)));
+  const stringToSign = `AWS4-HMAC-SHA256\n${timestamp}\n${date}/${context.region}/${context.service}/aws4_request\n${sha256Hex(canonicalRequest)}`;
+  return hex(hmac(sha256, signingKey(context, date), utf8(stringToSign)));
 }
 
-const credential = ({ keys, region, service, now }: Scope): string =>
-  `${keys.accessKey}/${amzDate(now).slice(0, 8)}/${region}/${service}/aws4_request`;
+const credentialField = ({ credentials, region, service, now }: SigningContext): string =>
+  `${credentials.accessKey}/${amzDate(now).slice(0, 8)}/${region}/${service}/aws4_request`;
 
 /** Returns `extraHeaders` plus the authorization header and the headers that it requires. */
 export function signHeaders(
-  scope: Scope,
-  request: Signable,
+  context: SigningContext,
+  request: SignableRequest,
   extraHeaders: Record<string, string>,
-  payload: string,
+  payloadHash: string,
 ): Record<string, string> {
   const headers: Record<string, string> = {
     ...extraHeaders,
-    "x-amz-date": amzDate(scope.now),
-    "x-amz-content-sha256": payload,
+    "x-amz-date": amzDate(context.now),
+    "x-amz-content-sha256": payloadHash,
   };
-  if (scope.keys.token) headers["x-amz-security-token"] = scope.keys.token;
+  if (context.credentials.token) headers["x-amz-security-token"] = context.credentials.token;
   const signedHeaders: [string, string][] = Object.entries({ ...headers, host: request.host })
     .map(([name, value]): [string, string] => [name.toLowerCase(), value])
     .sort((a, b) => (a[0] < b[0] ? -1 : 1));
   const names = signedHeaders.map(([name]) => name).join(";");
-  const signatureHex = signature(scope, request, signedHeaders, payload);
-  headers.authorization = `AWS4-HMAC-SHA256 Credential=${credential(scope)}, SignedHeaders=${names}, Signature=${signatureHex}`;
+  const signatureHex = computeSignature(context, request, signedHeaders, payloadHash);
+  headers.authorization = `AWS4-HMAC-SHA256 Credential=${credentialField(context)}, SignedHeaders=${names}, Signature=${signatureHex}`;
   return headers;
 }
 
 /** Returns the path and query of a presigned URL. */
-export function presignUrl(scope: Scope, request: Signable, seconds: number): string {
+export function presignUrl(context: SigningContext, request: SignableRequest, lifetimeSeconds: number): string {
   const query: [string, string][] = [
     ...request.query,
     ["X-Amz-Algorithm", "AWS4-HMAC-SHA256"],
-    ["X-Amz-Credential", credential(scope)],
-    ["X-Amz-Date", amzDate(scope.now)],
-    ["X-Amz-Expires", String(Math.floor(seconds))],
+    ["X-Amz-Credential", credentialField(context)],
+    ["X-Amz-Date", amzDate(context.now)],
+    ["X-Amz-Expires", String(Math.floor(lifetimeSeconds))],
     ["X-Amz-SignedHeaders", "host"],
   ];
-  if (scope.keys.token) query.push(["X-Amz-Security-Token", scope.keys.token]);
-  const signatureHex = signature(scope, { ...request, query }, [["host", request.host]], UNSIGNED);
+  if (context.credentials.token) query.push(["X-Amz-Security-Token", context.credentials.token]);
+  const signatureHex = computeSignature(context, { ...request, query }, [["host", request.host]], UNSIGNED_PAYLOAD);
   return `${request.path}?${canonicalQuery(query)}&X-Amz-Signature=${signatureHex}`;
 }

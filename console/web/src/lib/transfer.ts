@@ -1,7 +1,7 @@
 // Uploads one file, with a single PUT or in parts that are retried individually. Only a few chunks are in memory at a
 // time.
 
-import { checksum } from "./crc32.ts";
+import { crc32Base64 } from "./crc32.ts";
 import { ApiError, parseError } from "./errors.ts";
 import { type ApiRequest, s3, signS3Request } from "./request.ts";
 import { s3Xml } from "./s3.ts";
@@ -17,7 +17,7 @@ const MAX_ATTEMPTS = 5;
 const MAX_CONCURRENT_REQUESTS = 4;
 
 export interface UploadedPart {
-  number: number;
+  partNumber: number;
   etag: string;
   crc: string;
 }
@@ -26,12 +26,12 @@ export interface UploadedPart {
  * The state needed to resume a multipart upload, even after a page reload, once the user selects the same file again.
  */
 export interface MultipartState {
-  id: string;
+  uploadId: string;
   partBytes: number;
-  done: Map<number, UploadedPart>;
+  uploadedParts: Map<number, UploadedPart>;
 }
 
-export interface Job {
+export interface UploadJob {
   bucket: string;
   key: string;
   file: File;
@@ -39,23 +39,23 @@ export interface Job {
   /** Whether to replace an existing object. If false, the upload fails when the key exists. */
   mayOverwrite: boolean;
   /** The state left by an earlier, failed attempt. */
-  progress?: MultipartState | undefined;
+  multipart?: MultipartState | undefined;
   /** Receives the total bytes sent, including those of parts in flight. */
   onProgress: (bytes: number) => void;
 }
 
-let freeSlots = MAX_CONCURRENT_REQUESTS;
+let freeRequestSlots = MAX_CONCURRENT_REQUESTS;
 const slotWaiters: (() => void)[] = [];
 
-async function withSlot<T>(work: () => Promise<T>): Promise<T> {
-  if (freeSlots > 0) freeSlots--;
+async function withRequestSlot<T>(work: () => Promise<T>): Promise<T> {
+  if (freeRequestSlots > 0) freeRequestSlots--;
   else await new Promise<void>((resolve) => slotWaiters.push(resolve));
   try {
     return await work();
   } finally {
-    const next = slotWaiters.shift();
-    if (next) next();
-    else freeSlots++;
+    const wakeNextWaiter = slotWaiters.shift();
+    if (wakeNextWaiter) wakeNextWaiter();
+    else freeRequestSlots++;
   }
 }
 
@@ -64,22 +64,22 @@ async function sendOnce(
   apiRequest: ApiRequest,
   body: Blob,
   signal: AbortSignal,
-  onProgress: (sent: number) => void,
+  onProgress: (sentBytes: number) => void,
 ): Promise<Headers> {
   const { method, url, headers } = await signS3Request({ ...apiRequest, body });
   return new Promise((resolve, reject) => {
-    const request = new XMLHttpRequest();
-    const abortRequest = () => request.abort();
+    const xhr = new XMLHttpRequest();
+    const abortRequest = () => xhr.abort();
     signal.addEventListener("abort", abortRequest, { once: true });
-    request.open(method, url);
-    for (const [name, value] of Object.entries(headers)) request.setRequestHeader(name, value);
-    request.upload.onprogress = (event) => onProgress(event.loaded);
-    request.onloadend = () => signal.removeEventListener("abort", abortRequest);
-    request.onabort = () => reject(new DOMException("cancelled", "AbortError"));
-    request.onerror = () => reject(new ApiError("NetworkError", "The connection to the gateway was lost.", 0));
-    request.onload = () => {
-      if (request.status !== 200) return reject(parseError(request.status, request.responseText));
-      const lines = request.getAllResponseHeaders().trim().split("\r\n");
+    xhr.open(method, url);
+    for (const [name, value] of Object.entries(headers)) xhr.setRequestHeader(name, value);
+    xhr.upload.onprogress = (event) => onProgress(event.loaded);
+    xhr.onloadend = () => signal.removeEventListener("abort", abortRequest);
+    xhr.onabort = () => reject(new DOMException("cancelled", "AbortError"));
+    xhr.onerror = () => reject(new ApiError("NetworkError", "The connection to the gateway was lost.", 0));
+    xhr.onload = () => {
+      if (xhr.status !== 200) return reject(parseError(xhr.status, xhr.responseText));
+      const lines = xhr.getAllResponseHeaders().trim().split("\r\n");
       resolve(
         new Headers(
           lines.map((line): [string, string] => {
@@ -89,18 +89,18 @@ async function sendOnce(
         ),
       );
     };
-    request.send(body);
+    xhr.send(body);
   });
 }
 
 function sleep(ms: number, signal: AbortSignal): Promise<void> {
   return new Promise((resolve) => {
-    const done = () => {
+    const wake = () => {
       clearTimeout(timer);
       resolve();
     };
-    const timer = setTimeout(done, ms);
-    signal.addEventListener("abort", done, { once: true });
+    const timer = setTimeout(wake, ms);
+    signal.addEventListener("abort", wake, { once: true });
   });
 }
 
@@ -109,7 +109,7 @@ async function sendWithRetries(
   apiRequest: ApiRequest,
   body: Blob,
   signal: AbortSignal,
-  onProgress: (sent: number) => void,
+  onProgress: (sentBytes: number) => void,
 ): Promise<Headers> {
   for (let attempt = 1; ; attempt++) {
     signal.throwIfAborted();
@@ -124,20 +124,23 @@ async function sendWithRetries(
   }
 }
 
-const precondition = (job: Job): Record<string, string> => (job.mayOverwrite ? {} : { "if-none-match": "*" });
+const preconditionHeaders = (job: UploadJob): Record<string, string> =>
+  job.mayOverwrite ? {} : { "if-none-match": "*" };
 
-async function putObject(job: Job): Promise<void> {
+async function putObject(job: UploadJob): Promise<void> {
   const { bucket, key, file } = job;
   const headers = {
     "content-type": file.type || "application/octet-stream",
     "x-amz-checksum-crc32": await readChecksum(file),
-    ...precondition(job),
+    ...preconditionHeaders(job),
   };
-  await withSlot(() => sendWithRetries({ method: "PUT", bucket, key, headers }, file, job.signal, job.onProgress));
+  await withRequestSlot(() =>
+    sendWithRetries({ method: "PUT", bucket, key, headers }, file, job.signal, job.onProgress),
+  );
 }
 
 async function readChecksum(part: Blob): Promise<string> {
-  return checksum(part).catch(() => {
+  return crc32Base64(part).catch(() => {
     throw new ApiError(
       "Unreadable",
       "The file can no longer be read. It may have been changed, moved or deleted.",
@@ -146,111 +149,120 @@ async function readChecksum(part: Blob): Promise<string> {
   });
 }
 
-const storageKey = ({ bucket, key, file }: Pick<Job, "bucket" | "key" | "file">): string =>
+const localStorageKey = ({ bucket, key, file }: Pick<UploadJob, "bucket" | "key" | "file">): string =>
   `tenfour.upload:${JSON.stringify([bucket, key, file.size, file.lastModified])}`;
 
 /** Recovers an unfinished upload of the same file from local storage and ListParts. */
-async function loadMultipartState(job: Job): Promise<MultipartState | undefined> {
-  const [id, partBytes] = JSON.parse(localStorage.getItem(storageKey(job)) ?? "[]") as [string?, number?];
-  if (!id || !partBytes) return undefined;
-  const done = new Map<number, UploadedPart>();
+async function loadMultipartState(job: UploadJob): Promise<MultipartState | undefined> {
+  const [uploadId, partBytes] = JSON.parse(localStorage.getItem(localStorageKey(job)) ?? "[]") as [string?, number?];
+  if (!uploadId || !partBytes) return undefined;
+  const uploadedParts = new Map<number, UploadedPart>();
   for (let marker = ""; ; ) {
-    const query = { uploadId: id, "part-number-marker": marker || undefined };
+    const query = { uploadId, "part-number-marker": marker || undefined };
     const response = await s3Xml({ bucket: job.bucket, key: job.key, query }).catch(() => undefined);
     if (!response) return undefined;
     for (const part of response.children("Part")) {
-      const number = Number(part.text("PartNumber"));
-      const isComplete = Number(part.text("Size")) === Math.min(partBytes, job.file.size - (number - 1) * partBytes);
+      const partNumber = Number(part.text("PartNumber"));
+      const isComplete =
+        Number(part.text("Size")) === Math.min(partBytes, job.file.size - (partNumber - 1) * partBytes);
       const crc = part.text("ChecksumCRC32");
-      if (isComplete && crc) done.set(number, { number, etag: part.text("ETag"), crc });
+      if (isComplete && crc) uploadedParts.set(partNumber, { partNumber, etag: part.text("ETag"), crc });
     }
-    if (response.text("IsTruncated") !== "true") return { id, partBytes, done };
+    if (response.text("IsTruncated") !== "true") return { uploadId, partBytes, uploadedParts };
     marker = response.text("NextPartNumberMarker");
   }
 }
 
-async function createMultipartUpload(job: Job): Promise<MultipartState> {
+async function createMultipartUpload(job: UploadJob): Promise<MultipartState> {
   const { bucket, key, file } = job;
   const headers = { "content-type": file.type || "application/octet-stream", "x-amz-checksum-algorithm": "CRC32" };
   const response = await s3Xml({ method: "POST", bucket, key, query: { uploads: "" }, headers });
   const partBytes = Math.max(PART_BYTES, Math.ceil(file.size / PARTS_MAX / MIB) * MIB);
-  const progress = { id: response.text("UploadId"), partBytes, done: new Map<number, UploadedPart>() };
-  localStorage.setItem(storageKey(job), JSON.stringify([progress.id, partBytes]));
-  return progress;
+  const multipart = { uploadId: response.text("UploadId"), partBytes, uploadedParts: new Map<number, UploadedPart>() };
+  localStorage.setItem(localStorageKey(job), JSON.stringify([multipart.uploadId, partBytes]));
+  return multipart;
 }
 
-async function uploadInParts(job: Job): Promise<void> {
+async function uploadInParts(job: UploadJob): Promise<void> {
   const { bucket, key, file, signal } = job;
-  job.progress ??= (await loadMultipartState(job)) ?? (await createMultipartUpload(job));
-  const { id, partBytes, done } = job.progress;
+  job.multipart ??= (await loadMultipartState(job)) ?? (await createMultipartUpload(job));
+  const { uploadId, partBytes, uploadedParts } = job.multipart;
   const sentBytesByPart = new Map<number, number>();
-  const sizeOf = (number: number) => Math.min(partBytes, file.size - (number - 1) * partBytes);
+  const partSize = (partNumber: number) => Math.min(partBytes, file.size - (partNumber - 1) * partBytes);
   const reportProgress = () => {
-    const completedBytes = [...done.keys()].reduce((sum, number) => sum + sizeOf(number), 0);
-    job.onProgress([...sentBytesByPart.values()].reduce((sum, sent) => sum + sent, completedBytes));
+    const completedBytes = [...uploadedParts.keys()].reduce((sum, partNumber) => sum + partSize(partNumber), 0);
+    job.onProgress([...sentBytesByPart.values()].reduce((sum, sentBytes) => sum + sentBytes, completedBytes));
   };
   reportProgress();
   const partNumbers = Array.from({ length: Math.ceil(file.size / partBytes) }, (_, index) => index + 1);
-  const pendingParts = partNumbers.filter((number) => !done.has(number));
-  const uploadPart = async (number: number) => {
-    const bytes = file.slice((number - 1) * partBytes, (number - 1) * partBytes + sizeOf(number));
-    const crc = await readChecksum(bytes);
-    const query = { partNumber: String(number), uploadId: id };
+  const pendingParts = partNumbers.filter((partNumber) => !uploadedParts.has(partNumber));
+  const uploadPart = async (partNumber: number) => {
+    const part = file.slice((partNumber - 1) * partBytes, (partNumber - 1) * partBytes + partSize(partNumber));
+    const crc = await readChecksum(part);
+    const query = { partNumber: String(partNumber), uploadId };
     const apiRequest = { method: "PUT", bucket, key, query, headers: { "x-amz-checksum-crc32": crc } };
-    const response = await sendWithRetries(apiRequest, bytes, signal, (sent) => {
-      sentBytesByPart.set(number, Math.min(sent, bytes.size));
+    const responseHeaders = await sendWithRetries(apiRequest, part, signal, (sentBytes) => {
+      sentBytesByPart.set(partNumber, Math.min(sentBytes, part.size));
       reportProgress();
     });
-    sentBytesByPart.delete(number);
-    done.set(number, { number, etag: response.get("etag") ?? "", crc });
+    sentBytesByPart.delete(partNumber);
+    uploadedParts.set(partNumber, { partNumber, etag: responseHeaders.get("etag") ?? "", crc });
     reportProgress();
   };
-  let failure: unknown;
+  let firstError: unknown;
   const worker = async () => {
-    for (let number = pendingParts.shift(); number !== undefined && !failure; number = pendingParts.shift()) {
-      const next = number;
-      await withSlot(() => uploadPart(next)).catch((error: unknown) => {
-        failure ??= error;
-        sentBytesByPart.delete(next);
+    for (
+      let partNumber = pendingParts.shift();
+      partNumber !== undefined && !firstError;
+      partNumber = pendingParts.shift()
+    ) {
+      const currentPartNumber = partNumber;
+      await withRequestSlot(() => uploadPart(currentPartNumber)).catch((error: unknown) => {
+        firstError ??= error;
+        sentBytesByPart.delete(currentPartNumber);
       });
     }
   };
   await Promise.all(Array.from({ length: MAX_CONCURRENT_REQUESTS }, worker));
-  if (failure) throw failure;
-  await completeMultipartUpload(job, id, done);
+  if (firstError) throw firstError;
+  await completeMultipartUpload(job, uploadId, uploadedParts);
 }
 
-async function completeMultipartUpload(job: Job, id: string, done: Map<number, UploadedPart>): Promise<void> {
-  const parts = [...done.values()].sort((a, b) => a.number - b.number);
-  const elements = parts.map(({ number, etag, crc }) => {
-    return `<Part><PartNumber>${number}</PartNumber><ETag>${etag.replaceAll('"', "&quot;")}</ETag><ChecksumCRC32>${crc}</ChecksumCRC32></Part>`;
+async function completeMultipartUpload(
+  job: UploadJob,
+  uploadId: string,
+  uploadedParts: Map<number, UploadedPart>,
+): Promise<void> {
+  const parts = [...uploadedParts.values()].sort((a, b) => a.partNumber - b.partNumber);
+  const elements = parts.map(({ partNumber, etag, crc }) => {
+    return `<Part><PartNumber>${partNumber}</PartNumber><ETag>${etag.replaceAll('"', "&quot;")}</ETag><ChecksumCRC32>${crc}</ChecksumCRC32></Part>`;
   });
   const body = `<CompleteMultipartUpload xmlns="http://s3.amazonaws.com/doc/2006-03-01/">${elements.join("")}</CompleteMultipartUpload>`;
-  const apiRequest = { method: "POST", bucket: job.bucket, key: job.key, query: { uploadId: id }, body };
+  const apiRequest = { method: "POST", bucket: job.bucket, key: job.key, query: { uploadId }, body };
   const text = await (
-    await s3({ ...apiRequest, headers: { "content-type": "application/xml", ...precondition(job) } })
+    await s3({ ...apiRequest, headers: { "content-type": "application/xml", ...preconditionHeaders(job) } })
   ).text();
   // A slow completion returns 200 before it finishes, so the body may hold an error.
   if (parseXml(text).name === "Error") throw parseError(500, text);
-  localStorage.removeItem(storageKey(job));
+  localStorage.removeItem(localStorageKey(job));
 }
 
-export async function uploadFile(job: Job): Promise<void> {
+export async function uploadFile(job: UploadJob): Promise<void> {
   try {
     await (job.file.size <= PART_BYTES ? putObject(job) : uploadInParts(job));
   } catch (error) {
     // The upload no longer exists, so the next attempt starts from scratch.
     if (error instanceof ApiError && error.code === "NoSuchUpload") {
-      job.progress = undefined;
-      localStorage.removeItem(storageKey(job));
+      job.multipart = undefined;
+      localStorage.removeItem(localStorageKey(job));
     }
     throw error;
   }
 }
 
 /** Aborts a cancelled multipart upload and discards its saved state. */
-export async function abortUpload(job: Pick<Job, "bucket" | "key" | "file" | "progress">): Promise<void> {
-  const id = job.progress?.id;
-  localStorage.removeItem(storageKey(job));
-  if (id) await s3({ method: "DELETE", bucket: job.bucket, key: job.key, query: { uploadId: id } });
+export async function abortUpload(job: Pick<UploadJob, "bucket" | "key" | "file" | "multipart">): Promise<void> {
+  const uploadId = job.multipart?.uploadId;
+  localStorage.removeItem(localStorageKey(job));
+  if (uploadId) await s3({ method: "DELETE", bucket: job.bucket, key: job.key, query: { uploadId } });
 }

@@ -1,23 +1,23 @@
 // The upload queue, which persists across page navigation.
 import { ApiError, errorMessage } from "./errors.ts";
 import { Store } from "./store.ts";
-import { abortUpload, type Job, type MultipartState, uploadFile } from "./transfer.ts";
+import { abortUpload, type MultipartState, type UploadJob, uploadFile } from "./transfer.ts";
 
 export type UploadState = "waiting" | "running" | "done" | "failed" | "cancelled";
 
 export interface Upload {
-  number: number;
+  id: number;
   bucket: string;
   key: string;
   file: File;
   state: UploadState;
-  sent: number;
+  sentBytes: number;
   error: string;
   mayOverwrite: boolean;
   /** Whether the upload failed because the key exists. */
   hasConflict?: boolean;
   controller: AbortController;
-  progress?: MultipartState | undefined;
+  multipart?: MultipartState | undefined;
 }
 
 /** Files uploaded at once. Together they are also subject to `MAX_CONCURRENT_REQUESTS` in transfer.ts. */
@@ -27,8 +27,8 @@ const NOTIFY_INTERVAL_MS = 200;
 
 export const uploads = new Store<Upload[]>([]);
 /** Incremented after each successful upload, so that listings can refresh. */
-export const completedUploads = new Store(0);
-let lastNumber = 0;
+export const completedUploadCount = new Store(0);
+let lastUploadId = 0;
 let isNotifyScheduled = false;
 
 function scheduleNotify(): void {
@@ -42,21 +42,21 @@ function scheduleNotify(): void {
 
 export const isActive = ({ state }: Upload): boolean => state === "waiting" || state === "running";
 
-async function run(upload: Upload): Promise<void> {
+async function runUpload(upload: Upload): Promise<void> {
   upload.state = "running";
-  const { bucket, key, file, progress, controller, mayOverwrite } = upload;
-  const onProgress = (sent: number) => {
-    upload.sent = sent;
+  const { bucket, key, file, multipart, controller, mayOverwrite } = upload;
+  const onProgress = (sentBytes: number) => {
+    upload.sentBytes = sentBytes;
     scheduleNotify();
   };
-  const job: Job = { bucket, key, file, progress, mayOverwrite, signal: controller.signal, onProgress };
+  const job: UploadJob = { bucket, key, file, multipart, mayOverwrite, signal: controller.signal, onProgress };
   try {
     await uploadFile(job);
     upload.state = "done";
-    upload.sent = file.size;
-    completedUploads.value++;
+    upload.sentBytes = file.size;
+    completedUploadCount.value++;
   } catch (error) {
-    upload.progress = job.progress;
+    upload.multipart = job.multipart;
     if (controller.signal.aborted) {
       upload.state = "cancelled";
       await abortUpload(job).catch(() => undefined);
@@ -71,9 +71,11 @@ async function run(upload: Upload): Promise<void> {
 }
 
 function startQueued(): void {
-  const running = uploads.value.filter(({ state }) => state === "running").length;
-  const next = uploads.value.filter(({ state }) => state === "waiting").slice(0, MAX_CONCURRENT_FILES - running);
-  for (const upload of next) void run(upload);
+  const runningCount = uploads.value.filter(({ state }) => state === "running").length;
+  const uploadsToStart = uploads.value
+    .filter(({ state }) => state === "waiting")
+    .slice(0, MAX_CONCURRENT_FILES - runningCount);
+  for (const upload of uploadsToStart) void runUpload(upload);
   scheduleNotify();
 }
 
@@ -84,19 +86,24 @@ export interface SelectedFile {
 }
 
 /** Queues files for upload. Only the keys in `replaceable` may be overwritten. */
-export function enqueueUploads(bucket: string, prefix: string, files: SelectedFile[], replaceable: Set<string>): void {
+export function enqueueUploads(
+  bucket: string,
+  prefix: string,
+  files: SelectedFile[],
+  replaceableKeys: Set<string>,
+): void {
   const added = files.map(({ path, file }): Upload => {
-    const number = ++lastNumber;
+    const id = ++lastUploadId;
     const key = prefix + path;
-    const mayOverwrite = replaceable.has(key);
+    const mayOverwrite = replaceableKeys.has(key);
     return {
-      number,
+      id,
       bucket,
       key,
       file,
       mayOverwrite,
       state: "waiting",
-      sent: 0,
+      sentBytes: 0,
       error: "",
       controller: new AbortController(),
     };
@@ -106,17 +113,17 @@ export function enqueueUploads(bucket: string, prefix: string, files: SelectedFi
 }
 
 /** Retries a failed upload, sending only the missing parts. After a conflict, replaces the existing object. */
-export function resume(upload: Upload): void {
+export function resumeUpload(upload: Upload): void {
   upload.mayOverwrite ||= Boolean(upload.hasConflict);
   upload.state = "waiting";
   upload.error = "";
   startQueued();
 }
 
-export function cancel(upload: Upload): void {
+export function cancelUpload(upload: Upload): void {
   upload.controller.abort();
   if (upload.state !== "running") {
-    if (upload.progress) void abortUpload(upload).catch(() => undefined);
+    if (upload.multipart) void abortUpload(upload).catch(() => undefined);
     uploads.value = uploads.value.filter((other) => other !== upload);
   }
   scheduleNotify();
@@ -132,13 +139,13 @@ window.addEventListener("beforeunload", (event) => {
 
 const readDirectory = (directory: FileSystemDirectoryEntry): Promise<FileSystemEntry[]> => {
   const reader = directory.createReader();
-  const all: FileSystemEntry[] = [];
+  const entries: FileSystemEntry[] = [];
   return new Promise((resolve, reject) => {
     // `readEntries` returns up to 100 entries per call, and none at the end.
     const readBatch = () =>
       reader.readEntries((batch) => {
-        all.push(...batch);
-        batch.length ? readBatch() : resolve(all);
+        entries.push(...batch);
+        batch.length ? readBatch() : resolve(entries);
       }, reject);
     readBatch();
   });

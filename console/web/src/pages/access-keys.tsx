@@ -1,22 +1,22 @@
 // The access keys of a user.
 import { useState } from "preact/hooks";
 import { formatDateTime } from "../lib/format.ts";
-import { type AccessKey, createKey, deleteKey, listAccessKeys, setActive } from "../lib/iam.ts";
-import { CopyField, ErrorNotice, Pending, Section, Status } from "../ui/components.tsx";
+import { type AccessKey, createAccessKey, deleteAccessKey, listAccessKeys, setAccessKeyActive } from "../lib/iam.ts";
+import { CopyField, ErrorNotice, LoadStatus, Section, Status } from "../ui/components.tsx";
 import { ConfirmDialog, Dialog } from "../ui/dialog.tsx";
-import { type Can, useAction, useLoad } from "../ui/load.ts";
+import { type PermissionCheck, useAction, useLoad } from "../ui/load.ts";
 
-const KEYS_PER_USER = 2;
+const KEYS_PER_USER_MAX = 2;
 
-export function AccessKeys({ name, can }: { name: string; can: Can }) {
-  const keysLoad = useLoad(() => listAccessKeys(name), ["keys", name]);
+export function AccessKeys({ userName, can }: { userName: string; can: PermissionCheck }) {
+  const keysLoad = useLoad(() => listAccessKeys(userName), ["keys", userName]);
   const { value: keys, reload } = keysLoad;
-  const [created, setCreated] = useState<{ id: string; secret: string }>();
+  const [newKey, setNewKey] = useState<{ id: string; secret: string }>();
   const [keyToDelete, setKeyToDelete] = useState<AccessKey>();
-  const [error, run] = useAction(reload);
+  const [error, runAction] = useAction(reload);
   return (
     <Section title="Access keys">
-      <Pending load={keysLoad} />
+      <LoadStatus load={keysLoad} />
       <ErrorNotice error={error} />
       {keys && !keys.length && <p>No access keys. The user needs one to sign in or send requests.</p>}
       {keys && keys.length > 0 && (
@@ -33,7 +33,10 @@ export function AccessKeys({ name, can }: { name: string; can: Can }) {
               </span>
               <span class="row-actions">
                 {can("iam:UpdateAccessKey") && (
-                  <button type="button" onClick={() => run(() => setActive(name, key.id, !key.isActive))}>
+                  <button
+                    type="button"
+                    onClick={() => runAction(() => setAccessKeyActive(userName, key.id, !key.isActive))}
+                  >
                     {key.isActive ? "Disable" : "Enable"}
                   </button>
                 )}
@@ -49,20 +52,20 @@ export function AccessKeys({ name, can }: { name: string; can: Can }) {
       )}
       {keys &&
         can("iam:CreateAccessKey") &&
-        (keys.length < KEYS_PER_USER ? (
-          <button type="button" onClick={() => run(async () => setCreated(await createKey(name)))}>
+        (keys.length < KEYS_PER_USER_MAX ? (
+          <button type="button" onClick={() => runAction(async () => setNewKey(await createAccessKey(userName)))}>
             New access key
           </button>
         ) : (
           <p class="muted small">A user can have at most two access keys, which allows for key rotation.</p>
         ))}
-      {created && (
-        <Dialog title={`New access key for ${name}`} onClose={() => setCreated(undefined)}>
+      {newKey && (
+        <Dialog title={`New access key for ${userName}`} onClose={() => setNewKey(undefined)}>
           <p>
             <strong>The secret key is shown only once.</strong> Send both keys to the user over a secure channel.
           </p>
-          <CopyField label="Access key" text={created.id} />
-          <CopyField label="Secret key" text={created.secret} />
+          <CopyField label="Access key" text={newKey.id} />
+          <CopyField label="Secret key" text={newKey.secret} />
         </Dialog>
       )}
       {keyToDelete && (
@@ -71,7 +74,7 @@ export function AccessKeys({ name, can }: { name: string; can: Can }) {
           confirmLabel="Delete"
           isDangerous
           onConfirm={async () => {
-            await deleteKey(name, keyToDelete.id);
+            await deleteAccessKey(userName, keyToDelete.id);
             reload();
           }}
           onClose={() => setKeyToDelete(undefined)}

@@ -12,7 +12,7 @@ const Command = ({ children }: { children: ComponentChildren }) => <code class="
 
 /** The Helm chart names pods RELEASE-ROLE-NUMBER. For a storage node, NUMBER is the node id. */
 const nodePod = (gatewayPod: string, node: Node): string => gatewayPod.replace(/gateway-\d+$/, `node-${node.id}`);
-const localName = (node: Node): string => `node-${String(node.id).padStart(2, "0")}`;
+const localNodeName = (node: Node): string => `node-${String(node.id).padStart(2, "0")}`;
 
 /** The option with which `tenfour admin` finds the cluster. */
 function clusterOption(deployment: Deployment): string {
@@ -22,8 +22,8 @@ function clusterOption(deployment: Deployment): string {
 
 /** Extracts the hosts from endpoints like `tcp:10.0.0.7:9100`. Shared memory endpoints are paths and have none. */
 export const nodeHosts = (node: Node): string => {
-  const names = node.endpoints.map((endpoint) => endpoint.match(/^[a-z]+:(.+):\d+$/)?.[1]);
-  return [...new Set(names.filter(Boolean))].join(", ");
+  const hosts = node.endpoints.map((endpoint) => endpoint.match(/^[a-z]+:(.+):\d+$/)?.[1]);
+  return [...new Set(hosts.filter(Boolean))].join(", ");
 };
 
 export function StartNodeAdvice({ node }: { node: Node }) {
@@ -33,7 +33,7 @@ export function StartNodeAdvice({ node }: { node: Node }) {
     return (
       <p>
         <code>tenfour up</code> restarts a node that exits, so this one hangs or cannot start. Its log shows why:
-        <Command>tail {shellQuote(`${deployment.directory}/logs/${localName(node)}.log`)}</Command>
+        <Command>tail {shellQuote(`${deployment.directory}/logs/${localNodeName(node)}.log`)}</Command>
       </p>
     );
   }
@@ -110,11 +110,11 @@ export function ReplaceDiskAdvice({ disk, node }: { disk: Disk; node: Node }) {
 function JoinSteps({
   deployment,
   replicaAddress,
-  options,
+  joinFlags,
 }: {
   deployment: Deployment;
   replicaAddress: string;
-  options: string;
+  joinFlags: string;
 }) {
   return (
     <>
@@ -125,7 +125,7 @@ function JoinSteps({
       <li>
         On the new machine, install the package and mount its disks. Then run, as root:
         <Command>
-          tenfour join {shellQuote(replicaAddress)} --token TOKEN {options}
+          tenfour join {shellQuote(replicaAddress)} --token TOKEN {joinFlags}
         </Command>
       </li>
     </>
@@ -148,7 +148,7 @@ export function AddNodeAdvice({ replicaAddress = "METADATA_HOST" }: { replicaAdd
           Raise <code>node.count</code> in the chart's values, and run <code>helm upgrade</code>.
         </li>
       ) : (
-        <JoinSteps deployment={deployment} replicaAddress={replicaAddress} options="--start" />
+        <JoinSteps deployment={deployment} replicaAddress={replicaAddress} joinFlags="--start" />
       )}
       <li>New nodes appear under Hosts, waiting to be added. Add them together, so that data moves only once.</li>
     </ol>
@@ -181,7 +181,7 @@ export function ReplicaDownAdvice({ replicaAddress = "METADATA_HOST" }: { replic
         lost, replace it before another one fails:
       </p>
       <ol>
-        <JoinSteps deployment={deployment} replicaAddress={replicaAddress} options="--replace OLD_HOST --start" />
+        <JoinSteps deployment={deployment} replicaAddress={replicaAddress} joinFlags="--replace OLD_HOST --start" />
       </ol>
     </>
   );
@@ -198,12 +198,12 @@ export function AdminCommand({ words }: { words: string[] }) {
   ) : null;
 }
 
-export function AddEventTargetAdvice({ me }: { me: Whoami }) {
+export function AddEventTargetAdvice({ currentUser }: { currentUser: Whoami }) {
   return (
     <div class="notice">
       <p>
         No event target is configured.{" "}
-        {isAllowed(me, "tenfour:GetCluster") ? <EventTargetLocation /> : "Ask an operator to add one."}
+        {isAllowed(currentUser, "tenfour:GetCluster") ? <EventTargetLocation /> : "Ask an operator to add one."}
       </p>
     </div>
   );
@@ -212,7 +212,7 @@ export function AddEventTargetAdvice({ me }: { me: Whoami }) {
 function EventTargetLocation() {
   const deployment = useDeployment();
   if (!deployment) return null;
-  const [section, place] =
+  const [configSection, instructions] =
     deployment.kind === "local"
       ? [
           "[[events]]",
@@ -236,7 +236,7 @@ function EventTargetLocation() {
           ];
   return (
     <>
-      Add <code>{section}</code> to {place}.
+      Add <code>{configSection}</code> to {instructions}.
     </>
   );
 }

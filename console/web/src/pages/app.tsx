@@ -12,12 +12,12 @@ import { ErrorNotice, Loading, Toast } from "../ui/components.tsx";
 import { useLoad } from "../ui/load.ts";
 import { ThemeSelect } from "../ui/theme.tsx";
 import { BucketList } from "./buckets.tsx";
-import { Folder } from "./folder.tsx";
-import { Host } from "./host.tsx";
-import { Hosts } from "./hosts.tsx";
-import { entityHref, Identities, listableKinds, listPage, managesOwnKeys } from "./identities.tsx";
+import { FolderPage } from "./folder.tsx";
+import { NodePage } from "./host.tsx";
+import { NodeList } from "./hosts.tsx";
+import { canManageOwnKeys, entityHref, Identities, listableKinds, listPageName } from "./identities.tsx";
 import { Identity } from "./identity.tsx";
-import { KeyPage, Keys } from "./keys.tsx";
+import { EncryptionKeyList, EncryptionKeyPage } from "./keys.tsx";
 import { ObjectPage } from "./object.tsx";
 import { Overview } from "./overview.tsx";
 import { isAllowed, type PageProps } from "./props.ts";
@@ -34,68 +34,78 @@ interface PageEntry {
 }
 
 const identityPages = (kind: EntityKind): Record<string, PageEntry> => ({
-  [listPage(kind)]: { component: ({ me }) => <Identities kind={kind} me={me} />, section: "identities" },
+  [listPageName(kind)]: {
+    component: ({ currentUser }) => <Identities kind={kind} currentUser={currentUser} />,
+    section: "identities",
+  },
   [kind.toLowerCase()]: {
-    component: ({ me, params }) => <Identity entity={{ kind, name: params.name ?? "" }} me={me} />,
+    component: ({ currentUser, params }) => (
+      <Identity entity={{ kind, name: params.name ?? "" }} currentUser={currentUser} />
+    ),
     section: "identities",
   },
 });
 
 const PAGES: Record<string, PageEntry> = {
   overview: { component: Overview, section: "overview" },
-  hosts: { component: Hosts, section: "hosts" },
-  host: { component: Host, section: "hosts" },
+  hosts: { component: NodeList, section: "hosts" },
+  host: { component: NodePage, section: "hosts" },
   buckets: { component: BucketList, section: "buckets" },
-  bucket: { component: Folder, section: "buckets" },
+  bucket: { component: FolderPage, section: "buckets" },
   object: { component: ObjectPage, section: "buckets" },
   settings: { component: Settings, section: "buckets" },
   services: { component: Services, section: "services" },
   ...identityPages("User"),
   ...identityPages("Group"),
   ...identityPages("Role"),
-  keys: { component: Keys, section: "keys" },
-  key: { component: KeyPage, section: "keys" },
+  keys: { component: EncryptionKeyList, section: "keys" },
+  key: { component: EncryptionKeyPage, section: "keys" },
   requests: { component: Requests, section: "requests" },
 };
 
 /** The menu entries that the user may use. */
-function menuFor(me: Whoami): { section: string; label: string; link: string }[] {
-  const entry = (section: string, label: string, link = href(section)) => ({ section, label, link });
-  const canViewCluster = isAllowed(me, "tenfour:GetCluster");
-  const [kind] = listableKinds(me);
+function menuFor(currentUser: Whoami): { section: string; label: string; link: string }[] {
+  const menuEntry = (section: string, label: string, link = href(section)) => ({ section, label, link });
+  const canViewCluster = isAllowed(currentUser, "tenfour:GetCluster");
+  const [firstListableKind] = listableKinds(currentUser);
   return [
-    canViewCluster && entry("overview", "Overview"),
-    canViewCluster && entry("hosts", "Hosts"),
-    canViewCluster && entry("services", "Services"),
-    entry("buckets", "Buckets"),
-    kind
-      ? entry("identities", "Identities", href(listPage(kind)))
-      : managesOwnKeys(me) && entry("identities", "My access keys", entityHref({ kind: "User", name: me.user })),
-    canViewCluster && entry("keys", "Encryption"),
-    isAllowed(me, "tenfour:GetAuditLog") && entry("requests", "Requests"),
+    canViewCluster && menuEntry("overview", "Overview"),
+    canViewCluster && menuEntry("hosts", "Hosts"),
+    canViewCluster && menuEntry("services", "Services"),
+    menuEntry("buckets", "Buckets"),
+    firstListableKind
+      ? menuEntry("identities", "Identities", href(listPageName(firstListableKind)))
+      : canManageOwnKeys(currentUser) &&
+        menuEntry("identities", "My access keys", entityHref({ kind: "User", name: currentUser.user })),
+    canViewCluster && menuEntry("keys", "Encryption"),
+    isAllowed(currentUser, "tenfour:GetAuditLog") && menuEntry("requests", "Requests"),
   ].filter((item) => item !== false);
 }
 
 export function App() {
-  const signedIn = useStore(session);
-  return signedIn ? <SignedIn key={signedIn.accessKey} /> : <SignIn />;
+  const activeSession = useStore(session);
+  return activeSession ? <SignedIn key={activeSession.accessKey} /> : <SignIn />;
 }
 
 /** Loads the user's identity and permissions. After a page reload, also refetches the S3 endpoint and clock offset. */
-async function loadIdentity(): Promise<Whoami> {
+async function loadCurrentUser(): Promise<Whoami> {
   if (!signInInfo.value) await loadSignInInfo();
-  const [me, { actions }] = await Promise.all([getWhoami(), getPermissions({})]);
-  return { ...me, may: [...me.may, ...actions] };
+  const [currentUser, { actions }] = await Promise.all([getWhoami(), getPermissions({})]);
+  return { ...currentUser, may: [...currentUser.may, ...actions] };
 }
 
 function SignedIn() {
-  const me = useLoad(loadIdentity, []);
+  const userLoad = useLoad(loadCurrentUser, []);
   const currentRoute = useStore(route);
-  if (!me.value) {
+  if (!userLoad.value) {
     return (
       <main class="standalone">
-        {me.error ? <ErrorNotice error={me.error} retry={me.reload} /> : <Loading label="Signing in" />}
-        {Boolean(me.error) && (
+        {userLoad.error ? (
+          <ErrorNotice error={userLoad.error} retry={userLoad.reload} />
+        ) : (
+          <Loading label="Signing in" />
+        )}
+        {Boolean(userLoad.error) && (
           <button type="button" onClick={() => signOut()}>
             Sign out
           </button>
@@ -103,23 +113,23 @@ function SignedIn() {
       </main>
     );
   }
-  return <Layout me={me.value} currentRoute={currentRoute} />;
+  return <Layout currentUser={userLoad.value} currentRoute={currentRoute} />;
 }
 
-function Layout({ me, currentRoute }: { me: Whoami; currentRoute: Route }) {
-  const main = useRef<HTMLElement>(null);
-  const entries = menuFor(me);
+function Layout({ currentUser, currentRoute }: { currentUser: Whoami; currentRoute: Route }) {
+  const mainRef = useRef<HTMLElement>(null);
+  const menuEntries = menuFor(currentUser);
   const requestedPage = PAGES[currentRoute.page];
-  const isVisible = entries.some((entry) => entry.section === requestedPage?.section);
+  const isVisible = menuEntries.some((entry) => entry.section === requestedPage?.section);
   const { component: Page, section } = (isVisible && requestedPage) || (PAGES.buckets as PageEntry);
-  const label = entries.find((entry) => entry.section === section)?.label ?? "";
+  const label = menuEntries.find((entry) => entry.section === section)?.label ?? "";
   useEffect(() => {
     document.title = `${currentRoute.params.name ?? currentRoute.params.key ?? currentRoute.params.bucket ?? label} – tenfour`;
     window.scrollTo(0, 0);
   }, [currentRoute, label]);
   return (
     <>
-      <button type="button" class="skip" onClick={() => main.current?.focus()}>
+      <button type="button" class="skip" onClick={() => mainRef.current?.focus()}>
         Skip to content
       </button>
       <header class="top-bar">
@@ -128,17 +138,17 @@ function Layout({ me, currentRoute }: { me: Whoami; currentRoute: Route }) {
           tenfour
         </a>
         <nav aria-label="Main">
-          {entries.map((entry) => (
+          {menuEntries.map((entry) => (
             <a key={entry.section} href={entry.link} aria-current={entry.section === section ? "page" : undefined}>
               {entry.label}
             </a>
           ))}
         </nav>
-        <UserMenu me={me} />
+        <UserMenu currentUser={currentUser} />
       </header>
-      <main ref={main} tabIndex={-1}>
+      <main ref={mainRef} tabIndex={-1}>
         <ErrorBoundary key={JSON.stringify([currentRoute.page, { ...currentRoute.params, tab: undefined }])}>
-          <Page params={currentRoute.params} me={me} />
+          <Page params={currentRoute.params} currentUser={currentUser} />
         </ErrorBoundary>
       </main>
       <UploadList />
@@ -148,7 +158,7 @@ function Layout({ me, currentRoute }: { me: Whoami; currentRoute: Route }) {
 }
 
 /** The user's drop-down menu. It closes on Escape or on a click outside it. */
-function UserMenu({ me }: { me: Whoami }) {
+function UserMenu({ currentUser }: { currentUser: Whoami }) {
   const ref = useRef<HTMLDetailsElement>(null);
   useEffect(() => {
     const close = (event: Event) => {
@@ -165,9 +175,9 @@ function UserMenu({ me }: { me: Whoami }) {
   }, []);
   return (
     <details class="user-menu" ref={ref}>
-      <summary>{me.user}</summary>
+      <summary>{currentUser.user}</summary>
       <div>
-        <p class="muted">{me.arn}</p>
+        <p class="muted">{currentUser.arn}</p>
         <ThemeSelect />
         <button type="button" onClick={() => signOut()}>
           Sign out

@@ -5,7 +5,7 @@ import { formatBytes, formatCount, formatDateTime } from "../lib/format.ts";
 import { href, navigate } from "../lib/route.ts";
 import { createBucket } from "../lib/settings.ts";
 import { BY_NAME } from "../lib/sort.ts";
-import { Field, Heading, Pager, Pending } from "../ui/components.tsx";
+import { Field, Heading, LoadStatus, Pager } from "../ui/components.tsx";
 import { ConfirmDialog } from "../ui/dialog.tsx";
 import { useDebounced, useSortedPages } from "../ui/load.ts";
 import { Table } from "../ui/table.tsx";
@@ -19,7 +19,7 @@ function describeSize({ usage }: Bucket): string {
   return formatBytes(usage.bytes) + (usage.quota_bytes === null ? "" : ` of ${formatBytes(usage.quota_bytes)}`);
 }
 
-export function BucketList({ me }: PageProps) {
+export function BucketList({ currentUser }: PageProps) {
   const [filter, setFilter] = useState("");
   const [sort, setSort] = useState(BY_NAME);
   const [isCreating, setCreating] = useState(false);
@@ -31,7 +31,7 @@ export function BucketList({ me }: PageProps) {
     sortValue,
   );
   const hasUsage = pages.items.some(({ usage }) => usage);
-  const canCreate = isAllowed(me, "s3:CreateBucket");
+  const canCreate = isAllowed(currentUser, "s3:CreateBucket");
   const emptyText = canCreate
     ? "You have no buckets yet. Create one to upload files."
     : "No bucket has been shared with you. Ask an administrator for access.";
@@ -46,7 +46,7 @@ export function BucketList({ me }: PageProps) {
           </button>
         )}
       </div>
-      <Pending load={pages} />
+      <LoadStatus load={pages} />
       {pages.value && !pages.items.length && (
         <p class="empty">{prefix ? `No bucket name starts with “${prefix}”.` : emptyText}</p>
       )}
@@ -79,12 +79,12 @@ export function BucketList({ me }: PageProps) {
         ]}
       />
       <Pager pages={pages} subject="buckets" />
-      {isCreating && <NewBucket onClose={() => setCreating(false)} />}
+      {isCreating && <NewBucketDialog onClose={() => setCreating(false)} />}
     </>
   );
 }
 
-function NewBucket({ onClose }: { onClose: () => void }) {
+function NewBucketDialog({ onClose }: { onClose: () => void }) {
   const [name, setName] = useState("");
   const onConfirm = async () => {
     await createBucket(name);

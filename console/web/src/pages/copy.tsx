@@ -2,9 +2,9 @@
 import { useEffect, useRef, useState } from "preact/hooks";
 import { listBuckets } from "../lib/admin.ts";
 import { planCopy, runCopy } from "../lib/copy.ts";
-import { findExisting } from "../lib/existing.ts";
+import { findExistingKeys } from "../lib/existing.ts";
 import { formatCount, pluralize } from "../lib/format.ts";
-import { type Entry, KEYS_MAX } from "../lib/s3.ts";
+import { KEYS_PER_REQUEST_MAX, type ListingEntry } from "../lib/s3.ts";
 import { Field, showToast } from "../ui/components.tsx";
 import { ConfirmDialog } from "../ui/dialog.tsx";
 import { useLoad } from "../ui/load.ts";
@@ -14,7 +14,7 @@ interface CopyDialogProps {
   bucket: string;
   /** The folder that contains `entries`. */
   folder: string;
-  entries: Entry[];
+  entries: ListingEntry[];
   isMove: boolean;
   /** Called when objects may have changed, even if the job failed. `isComplete` is true if every object was copied or moved. */
   onChanged: (isComplete: boolean) => void;
@@ -25,35 +25,36 @@ export function CopyDialog({ bucket, folder, entries, isMove, onChanged, onClose
   const singleEntry = entries.length === 1 ? entries[0] : undefined;
   const originalName = singleEntry?.key.slice(folder.length, singleEntry.isFolder ? -1 : undefined) ?? "";
   const [destination, setDestination] = useState({ bucket, folder, name: originalName });
-  const [conflicts, setConflicts] = useState<Set<string>>();
+  const [conflictingKeys, setConflictingKeys] = useState<Set<string>>();
   const [shouldReplace, setShouldReplace] = useState(false);
-  const [progress, setProgress] = useState("");
-  const buckets = useLoad(() => listBuckets("", undefined, KEYS_MAX), ["buckets"]);
+  const [progressText, setProgressText] = useState("");
+  const buckets = useLoad(() => listBuckets("", undefined, KEYS_PER_REQUEST_MAX), ["buckets"]);
   const controller = useRef(new AbortController()).current;
   useEffect(() => () => controller.abort(), []);
-  const update = (change: Partial<typeof destination>) => {
+  const updateDestination = (change: Partial<typeof destination>) => {
     setDestination({ ...destination, ...change });
-    setConflicts(undefined);
+    setConflictingKeys(undefined);
     setShouldReplace(false);
   };
-  const prefix = destination.folder.replace(/^\/+/, "").replace(/([^/])$/, "$1/");
-  const toDestinationKey = (key: string) => prefix + destination.name + key.slice(folder.length + originalName.length);
+  const destinationPrefix = destination.folder.replace(/^\/+/, "").replace(/([^/])$/, "$1/");
+  const toDestinationKey = (key: string) =>
+    destinationPrefix + destination.name + key.slice(folder.length + originalName.length);
   const [verb, pastTense] = isMove ? ["Move", "Moved"] : ["Copy", "Copied"];
   const confirm = async () => {
     const plan = await planCopy(bucket, entries, destination.bucket, toDestinationKey);
-    const existing = await findExisting(
+    const existingKeys = await findExistingKeys(
       destination.bucket,
       plan.objects.map((object) => object.destination),
     );
-    if ([...existing].some((key) => !conflicts?.has(key))) {
-      setConflicts(existing);
+    if ([...existingKeys].some((key) => !conflictingKeys?.has(key))) {
+      setConflictingKeys(existingKeys);
       return false;
     }
-    const objects = plan.objects.filter((object) => shouldReplace || !existing.has(object.destination));
+    const objects = plan.objects.filter((object) => shouldReplace || !existingKeys.has(object.destination));
     let doneCount = 0;
     try {
-      await runCopy({ ...plan, objects }, { isMove, replaceable: existing, signal: controller.signal }, () =>
-        setProgress(`${pastTense} ${formatCount(++doneCount)} of ${pluralize(objects.length, "object")}.`),
+      await runCopy({ ...plan, objects }, { isMove, replaceableKeys: existingKeys, signal: controller.signal }, () =>
+        setProgressText(`${pastTense} ${formatCount(++doneCount)} of ${pluralize(objects.length, "object")}.`),
       );
     } catch (error) {
       if (controller.signal.aborted) showToast(`Cancelled after ${pluralize(doneCount, "object")}.`);
@@ -79,22 +80,22 @@ export function CopyDialog({ bucket, folder, entries, isMove, onChanged, onClose
       <Field
         label="Destination bucket"
         value={destination.bucket}
-        onInput={(name) => update({ bucket: name.trim() })}
-        list={buckets.value?.items.map(({ name }) => name) ?? []}
+        onInput={(name) => updateDestination({ bucket: name.trim() })}
+        suggestions={buckets.value?.items.map(({ name }) => name) ?? []}
         required
       />
       <Field
         label="Destination folder"
         value={destination.folder}
-        onInput={(path) => update({ folder: path })}
+        onInput={(path) => updateDestination({ folder: path })}
         placeholder="top level"
         autofocus
       />
-      {singleEntry && <Field label="Name" value={destination.name} onInput={(name) => update({ name })} />}
-      {conflicts ? (
+      {singleEntry && <Field label="Name" value={destination.name} onInput={(name) => updateDestination({ name })} />}
+      {conflictingKeys ? (
         <ConflictChoice
           bucket={destination.bucket}
-          existing={conflicts}
+          existingKeys={conflictingKeys}
           shouldReplace={shouldReplace}
           onChange={setShouldReplace}
         />
@@ -103,7 +104,7 @@ export function CopyDialog({ bucket, folder, entries, isMove, onChanged, onClose
           Metadata, tags and encryption are kept. Older versions, ACLs and locks are not copied.
         </p>
       )}
-      {progress && <p role="status">{progress}</p>}
+      {progressText && <p role="status">{progressText}</p>}
     </ConfirmDialog>
   );
 }

@@ -1,7 +1,7 @@
 // The confirmation dialog for deleting files, folders or versions.
 import { useState } from "preact/hooks";
 import { baseName, formatCount, pluralize } from "../lib/format.ts";
-import { deleteObjects, deletePrefix, type Entry, KEYS_MAX, listObjects } from "../lib/s3.ts";
+import { deleteObjects, deletePrefix, KEYS_PER_REQUEST_MAX, type ListingEntry, listObjects } from "../lib/s3.ts";
 import { getVersioning } from "../lib/settings.ts";
 import { showToast } from "../ui/components.tsx";
 import { ConfirmDialog } from "../ui/dialog.tsx";
@@ -9,18 +9,18 @@ import { useLoad } from "../ui/load.ts";
 
 interface DeleteDialogProps {
   bucket: string;
-  entries: Entry[];
+  entries: ListingEntry[];
   onDone: () => void;
   onClose: () => void;
 }
 
 /** Returns the folders' object count as text. Lists only one page per folder, so large counts are a lower bound. */
-async function describeObjectCount(bucket: string, folders: Entry[]): Promise<string> {
+async function describeObjectCount(bucket: string, folders: ListingEntry[]): Promise<string> {
   let objectCount = 0;
   for (const { key } of folders) {
-    const { items, next } = await listObjects({ bucket, prefix: key, recursive: true, limit: KEYS_MAX });
+    const { items, next } = await listObjects({ bucket, prefix: key, recursive: true, limit: KEYS_PER_REQUEST_MAX });
     objectCount += items.length;
-    if (next) return `more than ${formatCount(KEYS_MAX)} objects`;
+    if (next) return `more than ${formatCount(KEYS_PER_REQUEST_MAX)} objects`;
   }
   return pluralize(objectCount, "object");
 }
@@ -29,22 +29,24 @@ export function DeleteDialog({ bucket, entries, onDone, onClose }: DeleteDialogP
   const [deletedCount, setDeletedCount] = useState(0);
   const folders = entries.filter(({ isFolder }) => isFolder);
   const files = entries.filter(({ isFolder }) => !isFolder);
-  const isPermanent = files.some(({ version }) => version);
-  const folderContents = useLoad(
+  const isPermanent = files.some(({ versionId }) => versionId);
+  const objectCountText = useLoad(
     () => describeObjectCount(bucket, folders),
     ["object-count", bucket, folders.map(({ key }) => key)],
   );
   const versioningStatus = useLoad(() => getVersioning(bucket), ["versioning", bucket]);
   const onConfirm = async () => {
-    for (let start = 0; start < files.length; start += KEYS_MAX)
-      await deleteObjects(bucket, files.slice(start, start + KEYS_MAX));
+    for (let start = 0; start < files.length; start += KEYS_PER_REQUEST_MAX)
+      await deleteObjects(bucket, files.slice(start, start + KEYS_PER_REQUEST_MAX));
     for (const { key } of folders) await deletePrefix(bucket, key, setDeletedCount);
     showToast("Deleted.");
     onDone();
   };
-  const first = entries[0];
+  const firstEntry = entries[0];
   const subject =
-    entries.length === 1 && first ? `“${baseName(first.key)}”` : pluralize(entries.length, "entry", "entries");
+    entries.length === 1 && firstEntry
+      ? `“${baseName(firstEntry.key)}”`
+      : pluralize(entries.length, "entry", "entries");
   return (
     <ConfirmDialog
       title={`Delete ${subject}?`}
@@ -56,7 +58,7 @@ export function DeleteDialog({ bucket, entries, onDone, onClose }: DeleteDialogP
       {folders.length > 0 && (
         <p>
           This deletes everything in the {folders.length === 1 ? "folder" : "folders"}:{" "}
-          {folderContents.value ?? "counting…"}.
+          {objectCountText.value ?? "counting…"}.
         </p>
       )}
       <p>

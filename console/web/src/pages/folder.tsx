@@ -1,17 +1,23 @@
 // The object browser: one folder of a bucket.
 import { useEffect, useRef, useState } from "preact/hooks";
 import { parentFolder } from "../lib/encode.ts";
-import { findExisting } from "../lib/existing.ts";
+import { findExistingKeys } from "../lib/existing.ts";
 import { baseName, formatBytes, formatDateTime, formatTimestamp, pluralize } from "../lib/format.ts";
 import { s3 } from "../lib/request.ts";
 import { href, navigate } from "../lib/route.ts";
-import { type Entry, listObjects, listVersions } from "../lib/s3.ts";
+import { type ListingEntry, listObjects, listVersions } from "../lib/s3.ts";
 import { BY_NAME } from "../lib/sort.ts";
 import { useStore } from "../lib/store.ts";
-import { completedUploads, droppedFiles, enqueueUploads, type SelectedFile, selectedFiles } from "../lib/uploads.ts";
-import { Checkbox, Field, Heading, Pager, Pending, showToast } from "../ui/components.tsx";
+import {
+  completedUploadCount,
+  droppedFiles,
+  enqueueUploads,
+  type SelectedFile,
+  selectedFiles,
+} from "../lib/uploads.ts";
+import { Checkbox, Field, Heading, LoadStatus, Pager, showToast } from "../ui/components.tsx";
 import { ConfirmDialog } from "../ui/dialog.tsx";
-import { type Can, useDebounced, usePermissions, useSortedPages } from "../ui/load.ts";
+import { type PermissionCheck, useDebounced, usePermissions, useSortedPages } from "../ui/load.ts";
 import { Table } from "../ui/table.tsx";
 import { Breadcrumbs } from "./breadcrumbs.tsx";
 import { CopyDialog } from "./copy.tsx";
@@ -22,33 +28,36 @@ import { isAllowed, type PageProps } from "./props.ts";
 import { canReadSettings } from "./settings/index.tsx";
 import { ShareDialog } from "./share.tsx";
 
-const entryId = (entry: Entry): string => `${entry.key}\n${entry.version ?? ""}`;
+const entryId = (entry: ListingEntry): string => `${entry.key}\n${entry.versionId ?? ""}`;
 
-const sortValue = ({ key, isFolder, bytes, modified }: Entry, column: string) =>
+const sortValue = ({ key, isFolder, bytes, modified }: ListingEntry, column: string) =>
   column === "name" ? key : isFolder ? undefined : column === "size" ? bytes : modified?.getTime();
 
-export function Folder({ params, me }: PageProps) {
+export function FolderPage({ params, currentUser }: PageProps) {
   const bucket = params.bucket ?? "";
   const folder = params.prefix ?? "";
   const permissions = usePermissions({ bucket, prefix: folder });
   const { can } = permissions;
   const [dialog, setDialog] = useState<"share" | "folder">();
-  const [conflict, setConflict] = useState<{ files: SelectedFile[]; existing: Set<string> }>();
-  const enqueue = (files: SelectedFile[], replaceable: Set<string>) => {
+  const [conflict, setConflict] = useState<{ files: SelectedFile[]; existingKeys: Set<string> }>();
+  const enqueue = (files: SelectedFile[], replaceableKeys: Set<string>) => {
     if (!files.length) return;
-    enqueueUploads(bucket, folder, files, replaceable);
+    enqueueUploads(bucket, folder, files, replaceableKeys);
     showToast(`Uploading ${pluralize(files.length, "file")} to ${bucket}/${folder}`);
   };
   const upload = async (files: SelectedFile[]) => {
-    const existing = await findExisting(bucket, can("s3:ListBucket") ? files.map(({ path }) => folder + path) : []);
-    if (existing.size) setConflict({ files, existing });
-    else enqueue(files, existing);
+    const existingKeys = await findExistingKeys(
+      bucket,
+      can("s3:ListBucket") ? files.map(({ path }) => folder + path) : [],
+    );
+    if (existingKeys.size) setConflict({ files, existingKeys });
+    else enqueue(files, existingKeys);
   };
   return (
     <DropArea destination={`${bucket}/${folder}`} onFiles={can("s3:PutObject") ? upload : undefined}>
       <Breadcrumbs bucket={bucket} parent={folder ? parentFolder(folder) : undefined} />
       <Heading>{folder ? folder.split("/").at(-2) || "/" : bucket}</Heading>
-      <Pending load={permissions} />
+      <LoadStatus load={permissions} />
       <div class="toolbar">
         {can("s3:PutObject") && (
           <>
@@ -64,14 +73,14 @@ export function Folder({ params, me }: PageProps) {
             Share this {folder ? "folder" : "bucket"}
           </button>
         )}
-        {permissions.value && !folder && (canReadSettings(can) || isAllowed(me, "tenfour:GetCluster")) && (
+        {permissions.value && !folder && (canReadSettings(can) || isAllowed(currentUser, "tenfour:GetCluster")) && (
           <a class="button" href={href("settings", { bucket })}>
             Settings
           </a>
         )}
       </div>
       {can("s3:ListBucket") && (
-        <Listing bucket={bucket} folder={folder} can={can} writesElsewhere={isAllowed(me, "s3:PutObject")} />
+        <Listing bucket={bucket} folder={folder} can={can} canWriteElsewhere={isAllowed(currentUser, "s3:PutObject")} />
       )}
       {permissions.value && !can("s3:ListBucket") && (
         <ListingFallback bucket={bucket} folder={folder} can={can} prefixes={permissions.value.prefixes ?? []} />
@@ -84,15 +93,15 @@ export function Folder({ params, me }: PageProps) {
           onClose={() => setDialog(undefined)}
         />
       )}
-      {dialog === "folder" && <NewFolder bucket={bucket} folder={folder} onClose={() => setDialog(undefined)} />}
+      {dialog === "folder" && <NewFolderDialog bucket={bucket} folder={folder} onClose={() => setDialog(undefined)} />}
       {conflict && (
         <OverwriteDialog
           bucket={bucket}
-          existing={conflict.existing}
+          existingKeys={conflict.existingKeys}
           onConfirm={(shouldReplace) =>
             enqueue(
-              conflict.files.filter(({ path }) => shouldReplace || !conflict.existing.has(folder + path)),
-              conflict.existing,
+              conflict.files.filter(({ path }) => shouldReplace || !conflict.existingKeys.has(folder + path)),
+              conflict.existingKeys,
             )
           }
           onClose={() => setConflict(undefined)}
@@ -105,7 +114,7 @@ export function Folder({ params, me }: PageProps) {
 interface ListingProps {
   bucket: string;
   folder: string;
-  can: Can;
+  can: PermissionCheck;
 }
 
 /** Shown instead of the listing to a user who may not list this folder. */
@@ -147,19 +156,19 @@ function ListingFallback({ bucket, folder, can, prefixes }: ListingProps & { pre
   );
 }
 
-function Listing({ bucket, folder, can, writesElsewhere }: ListingProps & { writesElsewhere: boolean }) {
+function Listing({ bucket, folder, can, canWriteElsewhere }: ListingProps & { canWriteElsewhere: boolean }) {
   const [filter, setFilter] = useState("");
   const [sort, setSort] = useState(BY_NAME);
   const [showVersions, setShowVersions] = useState(false);
-  const [selection, setSelection] = useState(new Set<string>());
+  const [selectedIds, setSelectedIds] = useState(new Set<string>());
   // The dialog keeps a copy of the selected entries, because the listing can reload while the dialog is open.
-  const [dialog, setDialog] = useState<{ kind: "delete" | "share" | "copy" | "move"; entries: Entry[] }>();
+  const [dialog, setDialog] = useState<{ kind: "delete" | "share" | "copy" | "move"; entries: ListingEntry[] }>();
   const prefix = folder + useDebounced(filter);
   // Debounced, so that a batch of uploads does not reload the listing for every file.
-  const uploadCount = useDebounced(useStore(completedUploads), 1000);
-  const list = showVersions ? listVersions : listObjects;
+  const uploadCount = useDebounced(useStore(completedUploadCount), 1000);
+  const listPage = showVersions ? listVersions : listObjects;
   const pages = useSortedPages(
-    (token, limit) => list({ bucket, prefix, token, limit }),
+    (token, limit) => listPage({ bucket, prefix, token, limit }),
     [bucket, prefix, showVersions],
     sort,
     sortValue,
@@ -171,38 +180,42 @@ function Listing({ bucket, folder, can, writesElsewhere }: ListingProps & { writ
   }, [uploadCount, pages.reload]);
 
   // Hide the empty object that marks the folder itself.
-  const items = pages.items.filter((entry) => entry.key !== folder || entry.version);
-  const isSelected = (entry: Entry) => selection.has(entryId(entry));
-  const toggle = (entry: Entry) => {
-    const newSelection = new Set(selection);
-    if (!newSelection.delete(entryId(entry))) newSelection.add(entryId(entry));
-    setSelection(newSelection);
+  const visibleEntries = pages.items.filter((entry) => entry.key !== folder || entry.versionId);
+  const isSelected = (entry: ListingEntry) => selectedIds.has(entryId(entry));
+  const toggleSelection = (entry: ListingEntry) => {
+    const newSelectedIds = new Set(selectedIds);
+    if (!newSelectedIds.delete(entryId(entry))) newSelectedIds.add(entryId(entry));
+    setSelectedIds(newSelectedIds);
   };
-  const isAllSelected = items.length > 0 && items.every(isSelected);
+  const isAllSelected = visibleEntries.length > 0 && visibleEntries.every(isSelected);
   const refresh = () => {
-    setSelection(new Set());
+    setSelectedIds(new Set());
     pages.reload();
   };
   // Actions apply only to visible entries. An entry is deselected when a change of filter, page or view hides it.
-  const entries = items.filter(isSelected);
+  const selectedEntries = visibleEntries.filter(isSelected);
   useEffect(() => {
     const visibleIds = new Set(pages.items.map(entryId));
-    if (pages.value) setSelection((previous) => new Set([...previous].filter((id) => visibleIds.has(id))));
+    if (pages.value) setSelectedIds((previous) => new Set([...previous].filter((id) => visibleIds.has(id))));
   }, [pages.value, pages.offset, sort]);
   const canRead = can(showVersions ? "s3:GetObjectVersion" : "s3:GetObject");
   const canDelete = can(showVersions ? "s3:DeleteObjectVersion" : "s3:DeleteObject");
-  const canWriteAnywhere = can("s3:PutObject") || writesElsewhere;
+  const canWriteAnywhere = can("s3:PutObject") || canWriteElsewhere;
   const dialogButton = (kind: NonNullable<typeof dialog>["kind"], label: string) => (
-    <button type="button" class={kind === "delete" ? "danger" : ""} onClick={() => setDialog({ kind, entries })}>
+    <button
+      type="button"
+      class={kind === "delete" ? "danger" : ""}
+      onClick={() => setDialog({ kind, entries: selectedEntries })}
+    >
       {label}
     </button>
   );
-  const nameOf = (entry: Entry) => entry.key.slice(folder.length) || "(folder marker)";
-  const nameLink = (entry: Entry) => {
-    const { key, isFolder, version, isDeleteMarker } = entry;
+  const nameOf = (entry: ListingEntry) => entry.key.slice(folder.length) || "(folder marker)";
+  const nameLink = (entry: ListingEntry) => {
+    const { key, isFolder, versionId, isDeleteMarker } = entry;
     const url = isFolder
       ? href("bucket", { bucket, prefix: key })
-      : href("object", { bucket, key, version: isDeleteMarker ? undefined : version });
+      : href("object", { bucket, key, version: isDeleteMarker ? undefined : versionId });
     return (
       <a href={url} class={isFolder ? "folder" : undefined}>
         {nameOf(entry)}
@@ -220,11 +233,11 @@ function Listing({ bucket, folder, can, writesElsewhere }: ListingProps & { writ
           </Checkbox>
         )}
       </div>
-      {entries.length > 0 && (
+      {selectedEntries.length > 0 && (
         <section class="selection" aria-label="Selection">
-          <span role="status">{entries.length} selected</span>
-          {canRead && entries.every((entry) => !entry.isFolder && !entry.isDeleteMarker) && (
-            <button type="button" onClick={() => void downloadAll(bucket, entries)}>
+          <span role="status">{selectedEntries.length} selected</span>
+          {canRead && selectedEntries.every((entry) => !entry.isFolder && !entry.isDeleteMarker) && (
+            <button type="button" onClick={() => void downloadAll(bucket, selectedEntries)}>
               Download
             </button>
           )}
@@ -232,13 +245,13 @@ function Listing({ bucket, folder, can, writesElsewhere }: ListingProps & { writ
           {canRead && !showVersions && canWriteAnywhere && dialogButton("copy", "Copy")}
           {canRead && !showVersions && canWriteAnywhere && canDelete && dialogButton("move", "Move or rename")}
           {canDelete && dialogButton("delete", "Delete")}
-          <button type="button" class="plain" onClick={() => setSelection(new Set())}>
+          <button type="button" class="plain" onClick={() => setSelectedIds(new Set())}>
             Clear selection
           </button>
         </section>
       )}
-      <Pending load={pages} />
-      {pages.value && !items.length && (
+      <LoadStatus load={pages} />
+      {pages.value && !visibleEntries.length && (
         <p class="empty">
           {filter
             ? `No name here starts with “${filter}”.`
@@ -246,7 +259,7 @@ function Listing({ bucket, folder, can, writesElsewhere }: ListingProps & { writ
         </p>
       )}
       <Table
-        rows={items}
+        rows={visibleEntries}
         rowKey={entryId}
         isSelected={isSelected}
         sort={sort}
@@ -261,7 +274,7 @@ function Listing({ bucket, folder, can, writesElsewhere }: ListingProps & { writ
                 type="checkbox"
                 aria-label="Select all on this page"
                 checked={isAllSelected}
-                onChange={() => setSelection(new Set(isAllSelected ? [] : items.map(entryId)))}
+                onChange={() => setSelectedIds(new Set(isAllSelected ? [] : visibleEntries.map(entryId)))}
               />
             ),
             cell: (entry) => (
@@ -269,7 +282,7 @@ function Listing({ bucket, folder, can, writesElsewhere }: ListingProps & { writ
                 type="checkbox"
                 aria-label={`Select ${nameOf(entry)}`}
                 checked={isSelected(entry)}
-                onChange={() => toggle(entry)}
+                onChange={() => toggleSelection(entry)}
               />
             ),
           },
@@ -306,17 +319,17 @@ function Listing({ bucket, folder, can, writesElsewhere }: ListingProps & { writ
 }
 
 /** Starts the downloads one at a time: browsers drop downloads that start simultaneously. */
-async function downloadAll(bucket: string, entries: Entry[]): Promise<void> {
-  for (const { key, version } of entries) {
+async function downloadAll(bucket: string, entries: ListingEntry[]): Promise<void> {
+  for (const { key, versionId } of entries) {
     const link = document.createElement("a");
-    link.href = downloadUrl(bucket, key, version);
+    link.href = downloadUrl(bucket, key, versionId);
     link.download = baseName(key);
     link.click();
     await new Promise((resolve) => setTimeout(resolve, 400));
   }
 }
 
-function NewFolder({ bucket, folder, onClose }: { bucket: string; folder: string; onClose: () => void }) {
+function NewFolderDialog({ bucket, folder, onClose }: { bucket: string; folder: string; onClose: () => void }) {
   const [name, setName] = useState("");
   const key = `${folder}${name.replace(/\/+$/, "")}/`;
   const onConfirm = async () => {

@@ -9,10 +9,11 @@ import { NodeActions } from "./node-actions.tsx";
 import { useCluster } from "./overview.tsx";
 import { isAllowed, type PageProps } from "./props.ts";
 
-export function Host({ params, me }: PageProps) {
-  const { value, error, reload } = useCluster();
-  if (!value) return error ? <ErrorNotice error={error} retry={reload} /> : <Loading label="Loading cluster status" />;
-  const node = value.nodes.find(({ id }) => String(id) === params.id);
+export function NodePage({ params, currentUser }: PageProps) {
+  const { value: cluster, error, reload } = useCluster();
+  if (!cluster)
+    return error ? <ErrorNotice error={error} retry={reload} /> : <Loading label="Loading cluster status" />;
+  const node = cluster.nodes.find(({ id }) => String(id) === params.id);
   if (!node) return <p>Node {params.id} is not in the cluster.</p>;
   const failedDisks = node.targets.filter((disk) => disk.healthy === false && !disk.late);
   const hasDirectories = node.targets.some(({ folder }) => folder);
@@ -68,8 +69,8 @@ export function Host({ params, me }: PageProps) {
           </div>
         </Section>
       )}
-      {isAllowed(me, "tenfour:UpdateCluster") ? (
-        <NodeActions node={node} cluster={value} onDone={reload} />
+      {isAllowed(currentUser, "tenfour:UpdateCluster") ? (
+        <NodeActions node={node} cluster={cluster} onDone={reload} />
       ) : (
         <p class="muted">You have read-only access. Changes require the permission tenfour:UpdateCluster.</p>
       )}
@@ -90,7 +91,7 @@ function diskStatus(disk: Disk, node: Node) {
 }
 
 function DiskRow({ disk, node, hasDirectories }: { disk: Disk; node: Node; hasDirectories: boolean }) {
-  const { used_bytes: used, capacity_bytes: capacity } = disk;
+  const { used_bytes: usedBytes, capacity_bytes: capacityBytes } = disk;
   return (
     <tr>
       <th scope="row">Disk {disk.id}</th>
@@ -99,11 +100,14 @@ function DiskRow({ disk, node, hasDirectories }: { disk: Disk; node: Node; hasDi
         {disk.why && <p class="small muted">{disk.why}</p>}
       </td>
       <td>
-        {used !== null && capacity ? (
+        {usedBytes !== null && capacityBytes ? (
           <>
-            <UsageBar percent={(used / capacity) * 100} label={`${formatBytes(used)} of ${formatBytes(capacity)}`} />{" "}
+            <UsageBar
+              percent={(usedBytes / capacityBytes) * 100}
+              label={`${formatBytes(usedBytes)} of ${formatBytes(capacityBytes)}`}
+            />{" "}
             <span class="small">
-              {formatBytes(used)} of {formatBytes(capacity)}
+              {formatBytes(usedBytes)} of {formatBytes(capacityBytes)}
             </span>
           </>
         ) : (

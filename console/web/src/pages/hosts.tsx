@@ -12,7 +12,7 @@ import { isAllowed, type PageProps } from "./props.ts";
 
 const PAGE_SIZE = 100;
 
-export const STATES: Record<Node["state"], { kind: "ok" | "warning" | "critical" | "plain"; label: string }> = {
+export const NODE_STATES: Record<Node["state"], { kind: "ok" | "warning" | "critical" | "plain"; label: string }> = {
   up: { kind: "ok", label: "up" },
   DOWN: { kind: "critical", label: "down" },
   out: { kind: "critical", label: "out of service" },
@@ -21,50 +21,52 @@ export const STATES: Record<Node["state"], { kind: "ok" | "warning" | "critical"
   empty: { kind: "plain", label: "empty" },
 };
 
-export const nodeUsage = (node: Node): { used: number; capacity: number } => ({
-  used: node.targets.reduce((sum, disk) => sum + (disk.used_bytes ?? 0), 0),
-  capacity: node.targets.reduce((sum, disk) => sum + (disk.capacity_bytes ?? 0), 0),
+export const nodeUsage = (node: Node): { usedBytes: number; capacityBytes: number } => ({
+  usedBytes: node.targets.reduce((sum, disk) => sum + (disk.used_bytes ?? 0), 0),
+  capacityBytes: node.targets.reduce((sum, disk) => sum + (disk.capacity_bytes ?? 0), 0),
 });
 
 export function NodeStatus({ node }: { node: Node }) {
-  const failedCount = node.targets.filter((disk) => disk.healthy === false).length;
-  const { kind, label } = STATES[node.state];
+  const failedDiskCount = node.targets.filter((disk) => disk.healthy === false).length;
+  const { kind, label } = NODE_STATES[node.state];
   if (node.state === "up" && node.suspected) return <Status kind="warning">slow to respond</Status>;
-  if (node.state === "up" && failedCount)
-    return <Status kind="warning">up, {pluralize(failedCount, "disk")} out of service</Status>;
+  if (node.state === "up" && failedDiskCount)
+    return <Status kind="warning">up, {pluralize(failedDiskCount, "disk")} out of service</Status>;
   return <Status kind={kind}>{label}</Status>;
 }
 
-export function Hosts({ me }: PageProps) {
-  const { value, error, reload } = useCluster();
+export function NodeList({ currentUser }: PageProps) {
+  const { value: cluster, error, reload } = useCluster();
   const [isConfirming, setConfirming] = useState(false);
   const [filter, setFilter] = useState("");
   const matchesFilter = (node: Node) =>
-    `${node.id} ${nodeHosts(node)} ${node.rack} ${STATES[node.state].label}`.includes(filter);
-  const pages = useLocalPages(value?.nodes.filter(matchesFilter) ?? [], PAGE_SIZE, [filter]);
+    `${node.id} ${nodeHosts(node)} ${node.rack} ${NODE_STATES[node.state].label}`.includes(filter);
+  const pages = useLocalPages(cluster?.nodes.filter(matchesFilter) ?? [], PAGE_SIZE, [filter]);
   const replicas = useLoad(getServices, ["services"]).value?.replicas;
-  if (!value) return error ? <ErrorNotice error={error} retry={reload} /> : <Loading label="Loading cluster status" />;
+  if (!cluster)
+    return error ? <ErrorNotice error={error} retry={reload} /> : <Loading label="Loading cluster status" />;
   const addWaitingNodes = async () => {
-    for (const id of value.waiting) showToast(await updateNode(id, "add"));
+    for (const id of cluster.waiting) showToast(await updateNode(id, "add"));
     reload();
   };
   return (
     <>
       <Heading>Hosts and disks</Heading>
       {Boolean(error) && <ErrorNotice error={error} />}
-      {value.waiting.length > 0 && (
+      {cluster.waiting.length > 0 && (
         <div class="notice">
           <p>
-            New disks on {pluralize(value.waiting.length, "node")} ({value.waiting.join(", ")}) are waiting to be added.
+            New disks on {pluralize(cluster.waiting.length, "node")} ({cluster.waiting.join(", ")}) are waiting to be
+            added.
           </p>
-          {isAllowed(me, "tenfour:UpdateCluster") && (
+          {isAllowed(currentUser, "tenfour:UpdateCluster") && (
             <button type="button" class="primary" onClick={() => setConfirming(true)}>
               Add disks
             </button>
           )}
         </div>
       )}
-      {value.nodes.length > PAGE_SIZE / 4 && (
+      {cluster.nodes.length > PAGE_SIZE / 4 && (
         <Field label="Filter by id, address, rack or state" type="search" value={filter} onInput={setFilter} />
       )}
       <div class="scrollable">
@@ -103,7 +105,7 @@ export function Hosts({ me }: PageProps) {
           onClose={() => setConfirming(false)}
         >
           <p>
-            Some data is rebalanced onto the new disks of {value.waiting.map((id) => `node ${id}`).join(", ")}, at the
+            Some data is rebalanced onto the new disks of {cluster.waiting.map((id) => `node ${id}`).join(", ")}, at the
             configured rate. Clients are not affected. The overview shows the time left.
           </p>
         </ConfirmDialog>
@@ -113,8 +115,8 @@ export function Hosts({ me }: PageProps) {
 }
 
 function NodeRow({ node }: { node: Node }) {
-  const { used, capacity } = nodeUsage(node);
-  const percent = capacity ? (used / capacity) * 100 : 0;
+  const { usedBytes, capacityBytes } = nodeUsage(node);
+  const percent = capacityBytes ? (usedBytes / capacityBytes) * 100 : 0;
   // A lost disk that its node no longer reports has been replaced or removed.
   const disks = node.targets.filter((disk) => disk.state !== "lost" || disk.healthy !== null);
   const healthyCount = disks.filter((disk) => disk.healthy !== false && node.state !== "DOWN").length;
@@ -130,7 +132,7 @@ function NodeRow({ node }: { node: Node }) {
         {healthyCount} of {disks.length}
       </td>
       <td>
-        <UsageBar percent={percent} label={`${formatBytes(used)} of ${formatBytes(capacity)}`} />{" "}
+        <UsageBar percent={percent} label={`${formatBytes(usedBytes)} of ${formatBytes(capacityBytes)}`} />{" "}
         <span class="small">{percent.toFixed(0)}%</span>
       </td>
       <td class="wide-only">{nodeHosts(node)}</td>

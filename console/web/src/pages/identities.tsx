@@ -5,12 +5,12 @@ import type { Whoami } from "../lib/admin.ts";
 import { formatDateTime } from "../lib/format.ts";
 import { createEntity, type EntityKind, type EntityRef, listEntities } from "../lib/iam.ts";
 import { href, navigate } from "../lib/route.ts";
-import { getSignInKeys } from "../lib/session.ts";
-import { Field, Heading, Pager, Pending, Tabs } from "../ui/components.tsx";
+import { getSignInCredentials } from "../lib/session.ts";
+import { Field, Heading, LoadStatus, Pager, Tabs } from "../ui/components.tsx";
 import { ConfirmDialog } from "../ui/dialog.tsx";
 import { usePages, usePermissions } from "../ui/load.ts";
 import { Table } from "../ui/table.tsx";
-import { Unlock } from "../ui/unlock.tsx";
+import { SecretKeyPrompt } from "../ui/unlock.tsx";
 import { isAllowed } from "./props.ts";
 
 const KINDS: EntityKind[] = ["User", "Group", "Role"];
@@ -29,27 +29,29 @@ const TRUST_POLICY_TEMPLATE = {
   Statement: [{ Effect: "Allow", Principal: { AWS: "arn:aws:iam::000000000000:user/NAME" }, Action: "sts:AssumeRole" }],
 };
 
-export const listPage = (kind: EntityKind): string => `${kind.toLowerCase()}s`;
+export const listPageName = (kind: EntityKind): string => `${kind.toLowerCase()}s`;
 export const entityHref = ({ kind, name }: EntityRef): string => href(kind.toLowerCase(), { name });
-export const listableKinds = (me: Whoami): EntityKind[] => KINDS.filter((kind) => isAllowed(me, `iam:List${kind}s`));
-export const managesOwnKeys = (me: Whoami): boolean => me.arn.includes(":user/") && isAllowed(me, "iam:ListAccessKeys");
+export const listableKinds = (currentUser: Whoami): EntityKind[] =>
+  KINDS.filter((kind) => isAllowed(currentUser, `iam:List${kind}s`));
+export const canManageOwnKeys = (currentUser: Whoami): boolean =>
+  currentUser.arn.includes(":user/") && isAllowed(currentUser, "iam:ListAccessKeys");
 
 /** Renders `children` once the secret key is available. IAM pages need it, because IAM rejects session credentials. */
 export function WithSecretKey({ children }: { children: ComponentChildren }) {
   const [, rerender] = useState(0);
-  if (getSignInKeys()) return <>{children}</>;
+  if (getSignInCredentials()) return <>{children}</>;
   return (
-    <Unlock
+    <SecretKeyPrompt
       reason="Managing users, groups and roles requires your secret key. The console does not store it, so enter it again after reloading the page."
       onDone={() => rerender((count) => count + 1)}
     />
   );
 }
 
-export function Identities({ kind, me }: { kind: EntityKind; me: Whoami }) {
-  const tabs = listableKinds(me).map((tabKind) => ({
+export function Identities({ kind, currentUser }: { kind: EntityKind; currentUser: Whoami }) {
+  const tabs = listableKinds(currentUser).map((tabKind) => ({
     label: `${tabKind}s`,
-    href: href(listPage(tabKind)),
+    href: href(listPageName(tabKind)),
     isCurrent: tabKind === kind,
   }));
   return (
@@ -57,13 +59,13 @@ export function Identities({ kind, me }: { kind: EntityKind; me: Whoami }) {
       <Heading>{kind}s</Heading>
       <Tabs label="Identities" tabs={tabs} />
       <WithSecretKey>
-        <EntityList kind={kind} me={me} />
+        <EntityList kind={kind} currentUser={currentUser} />
       </WithSecretKey>
     </>
   );
 }
 
-function EntityList({ kind, me }: { kind: EntityKind; me: Whoami }) {
+function EntityList({ kind, currentUser }: { kind: EntityKind; currentUser: Whoami }) {
   const noun = kind.toLowerCase();
   const pages = usePages((marker) => listEntities(kind, marker), [kind]);
   const { can } = usePermissions({ [noun]: "*" });
@@ -76,13 +78,13 @@ function EntityList({ kind, me }: { kind: EntityKind; me: Whoami }) {
             New {noun}
           </button>
         )}
-        {kind === "User" && managesOwnKeys(me) && (
-          <a class="button" href={entityHref({ kind, name: me.user })}>
+        {kind === "User" && canManageOwnKeys(currentUser) && (
+          <a class="button" href={entityHref({ kind, name: currentUser.user })}>
             My access keys
           </a>
         )}
       </div>
-      <Pending load={pages} />
+      <LoadStatus load={pages} />
       {pages.value && !pages.items.length && <p class="empty">{EMPTY_TEXTS[kind]}</p>}
       <Table
         rows={pages.items}
@@ -95,12 +97,12 @@ function EntityList({ kind, me }: { kind: EntityKind; me: Whoami }) {
         ]}
       />
       <Pager pages={pages} subject={`${noun}s`} />
-      {isCreating && <NewEntity kind={kind} onClose={() => setCreating(false)} />}
+      {isCreating && <NewEntityDialog kind={kind} onClose={() => setCreating(false)} />}
     </>
   );
 }
 
-function NewEntity({ kind, onClose }: { kind: EntityKind; onClose: () => void }) {
+function NewEntityDialog({ kind, onClose }: { kind: EntityKind; onClose: () => void }) {
   const [name, setName] = useState("");
   const [trustPolicy, setTrustPolicy] = useState(JSON.stringify(TRUST_POLICY_TEMPLATE, null, 2));
   const isRole = kind === "Role";

@@ -3,25 +3,25 @@ import { useState } from "preact/hooks";
 import type { Whoami } from "../lib/admin.ts";
 import { formatDateTime, formatDuration } from "../lib/format.ts";
 import {
-  addMember,
+  addUserToGroup,
   deleteEntity,
   type EntityKind,
   type EntityRef,
   getRole,
   listEntities,
-  listGroups,
-  listMembers,
-  removeMember,
+  listGroupMembers,
+  listGroupsForUser,
+  removeUserFromGroup,
   setTrustPolicy,
   updateRole,
 } from "../lib/iam.ts";
 import { href, navigate } from "../lib/route.ts";
-import { KEYS_MAX } from "../lib/s3.ts";
-import { DetailList, ErrorNotice, Field, Heading, Pager, Pending, Section, showToast } from "../ui/components.tsx";
+import { KEYS_PER_REQUEST_MAX } from "../lib/s3.ts";
+import { DetailList, ErrorNotice, Field, Heading, LoadStatus, Pager, Section, showToast } from "../ui/components.tsx";
 import { ConfirmDialog } from "../ui/dialog.tsx";
-import { type Can, useAction, useLoad, usePages, usePermissions } from "../ui/load.ts";
+import { type PermissionCheck, useAction, useLoad, usePages, usePermissions } from "../ui/load.ts";
 import { AccessKeys } from "./access-keys.tsx";
-import { entityHref, listableKinds, listPage, WithSecretKey } from "./identities.tsx";
+import { entityHref, listableKinds, listPageName, WithSecretKey } from "./identities.tsx";
 import { Policies } from "./policies.tsx";
 
 const DELETION_EFFECTS = {
@@ -30,7 +30,7 @@ const DELETION_EFFECTS = {
   Role: "Its sessions stop working, and nobody can assume it any more.",
 };
 
-export function Identity({ entity, me }: { entity: EntityRef; me: Whoami }) {
+export function Identity({ entity, currentUser }: { entity: EntityRef; currentUser: Whoami }) {
   const { kind, name } = entity;
   const noun = kind.toLowerCase();
   const permissions = usePermissions({ [noun]: name });
@@ -39,26 +39,26 @@ export function Identity({ entity, me }: { entity: EntityRef; me: Whoami }) {
   const remove = async () => {
     await deleteEntity(entity);
     showToast(`Deleted ${noun} ${name}.`);
-    navigate(listPage(kind));
+    navigate(listPageName(kind));
   };
   return (
     <>
-      {listableKinds(me).includes(kind) && (
+      {listableKinds(currentUser).includes(kind) && (
         <nav class="breadcrumbs" aria-label="Path">
-          <a href={href(listPage(kind))}>{kind}s</a>
+          <a href={href(listPageName(kind))}>{kind}s</a>
         </nav>
       )}
       <Heading>{name}</Heading>
-      <Pending load={permissions} />
+      <LoadStatus load={permissions} />
       <WithSecretKey>
-        {kind === "User" && can("iam:ListAccessKeys") && <AccessKeys name={name} can={can} />}
+        {kind === "User" && can("iam:ListAccessKeys") && <AccessKeys userName={name} can={can} />}
         {kind === "User" && can("iam:ListGroupsForUser") && <Memberships entity={entity} can={can} />}
         {kind === "Group" && can("iam:GetGroup") && <Memberships entity={entity} can={can} />}
         {kind === "Role" && can("iam:GetRole") && <RoleSettings name={name} can={can} />}
         {can(`iam:ListAttached${kind}Policies`) && can(`iam:List${kind}Policies`) && (
           <Policies entity={entity} can={can} />
         )}
-        {can(`iam:Delete${kind}`) && !(kind === "User" && me.user === name) && (
+        {can(`iam:Delete${kind}`) && !(kind === "User" && currentUser.user === name) && (
           <Section title={`Delete ${noun}`}>
             <button type="button" class="danger" onClick={() => setDeleting(true)}>
               Delete {name}
@@ -82,13 +82,13 @@ export function Identity({ entity, me }: { entity: EntityRef; me: Whoami }) {
 }
 
 /** The groups of a user, or the members of a group. */
-function Memberships({ entity: { kind, name }, can }: { entity: EntityRef; can: Can }) {
+function Memberships({ entity: { kind, name }, can }: { entity: EntityRef; can: PermissionCheck }) {
   const isGroup = kind === "Group";
-  const otherKind: EntityKind = isGroup ? "User" : "Group";
+  const listedKind: EntityKind = isGroup ? "User" : "Group";
   const pages = usePages(
     async (marker) => {
-      if (!isGroup) return { items: await listGroups(name) };
-      const { items, next } = await listMembers(name, marker);
+      if (!isGroup) return { items: await listGroupsForUser(name) };
+      const { items, next } = await listGroupMembers(name, marker);
       return { items: items.map((user) => user.name), next };
     },
     ["memberships", kind, name],
@@ -96,30 +96,32 @@ function Memberships({ entity: { kind, name }, can }: { entity: EntityRef; can: 
   const canAdd = can("iam:AddUserToGroup");
   const candidates = useLoad(
     async () =>
-      canAdd && can(`iam:List${otherKind}s`) ? (await listEntities(otherKind, undefined, KEYS_MAX)).items : [],
-    ["candidates", otherKind],
+      canAdd && can(`iam:List${listedKind}s`)
+        ? (await listEntities(listedKind, undefined, KEYS_PER_REQUEST_MAX)).items
+        : [],
+    ["candidates", listedKind],
   );
   const [nameToAdd, setNameToAdd] = useState("");
-  const [error, run] = useAction(pages.reload);
-  const groupAndUser = (other: string): [string, string] => (isGroup ? [name, other] : [other, name]);
+  const [error, runAction] = useAction(pages.reload);
+  const groupAndUser = (listedName: string): [string, string] => (isGroup ? [name, listedName] : [listedName, name]);
   const add = (event: Event) => {
     event.preventDefault();
-    void run(() => addMember(...groupAndUser(nameToAdd.trim())).then(() => setNameToAdd("")));
+    void runAction(() => addUserToGroup(...groupAndUser(nameToAdd.trim())).then(() => setNameToAdd("")));
   };
   return (
     <Section title={isGroup ? "Members" : "Groups"}>
-      <Pending load={pages} />
+      <LoadStatus load={pages} />
       <ErrorNotice error={error} />
       {pages.value && !pages.items.length && <p>{isGroup ? "No members yet." : "Not a member of any group."}</p>}
       <ul class="item-list">
         {pages.items.map((other) => (
           <li key={other}>
-            <a href={entityHref({ kind: otherKind, name: other })}>{other}</a>
+            <a href={entityHref({ kind: listedKind, name: other })}>{other}</a>
             {can("iam:RemoveUserFromGroup") && (
               <button
                 type="button"
                 aria-label={`Remove ${other}`}
-                onClick={() => run(() => removeMember(...groupAndUser(other)))}
+                onClick={() => runAction(() => removeUserFromGroup(...groupAndUser(other)))}
               >
                 Remove
               </button>
@@ -131,10 +133,12 @@ function Memberships({ entity: { kind, name }, can }: { entity: EntityRef; can: 
       {canAdd && (
         <form class="toolbar" onSubmit={add}>
           <Field
-            label={otherKind}
+            label={listedKind}
             value={nameToAdd}
             onInput={setNameToAdd}
-            list={candidates.value?.map((other) => other.name).filter((other) => !pages.items.includes(other)) ?? []}
+            suggestions={
+              candidates.value?.map((other) => other.name).filter((other) => !pages.items.includes(other)) ?? []
+            }
           />
           <button type="submit" disabled={!nameToAdd.trim()}>
             {isGroup ? "Add member" : "Add to group"}
@@ -145,12 +149,12 @@ function Memberships({ entity: { kind, name }, can }: { entity: EntityRef; can: 
   );
 }
 
-function RoleSettings({ name, can }: { name: string; can: Can }) {
-  const loadedRole = useLoad(() => getRole(name), ["role", name]);
-  const [settings, setSettings] = useState<{ description: string; seconds: string }>();
-  const [trustDraft, setTrustDraft] = useState<string>();
-  const role = loadedRole.value;
-  if (!role) return <Pending load={loadedRole} />;
+function RoleSettings({ name, can }: { name: string; can: PermissionCheck }) {
+  const roleLoad = useLoad(() => getRole(name), ["role", name]);
+  const [settingsDraft, setSettingsDraft] = useState<{ description: string; maxSessionSeconds: string }>();
+  const [trustPolicyDraft, setTrustPolicyDraft] = useState<string>();
+  const role = roleLoad.value;
+  if (!role) return <LoadStatus load={roleLoad} />;
   return (
     <>
       <div class="panel">
@@ -166,7 +170,9 @@ function RoleSettings({ name, can }: { name: string; can: Can }) {
       {can("iam:UpdateRole") && (
         <button
           type="button"
-          onClick={() => setSettings({ description: role.description, seconds: String(role.maxSessionSeconds) })}
+          onClick={() =>
+            setSettingsDraft({ description: role.description, maxSessionSeconds: String(role.maxSessionSeconds) })
+          }
         >
           Edit role
         </button>
@@ -174,22 +180,24 @@ function RoleSettings({ name, can }: { name: string; can: Can }) {
       <Section title="Trust policy">
         <pre class="panel">{role.trustPolicy}</pre>
         {can("iam:UpdateAssumeRolePolicy") && (
-          <button type="button" onClick={() => setTrustDraft(role.trustPolicy)}>
+          <button type="button" onClick={() => setTrustPolicyDraft(role.trustPolicy)}>
             Edit trust policy
           </button>
         )}
       </Section>
-      {settings && (
+      {settingsDraft && (
         <ConfirmDialog
           title={`Edit ${name}`}
           confirmLabel="Save"
-          onConfirm={() => updateRole(name, settings.description, Number(settings.seconds)).then(loadedRole.reload)}
-          onClose={() => setSettings(undefined)}
+          onConfirm={() =>
+            updateRole(name, settingsDraft.description, Number(settingsDraft.maxSessionSeconds)).then(roleLoad.reload)
+          }
+          onClose={() => setSettingsDraft(undefined)}
         >
           <Field
             label="Description"
-            value={settings.description}
-            onInput={(description) => setSettings({ ...settings, description })}
+            value={settingsDraft.description}
+            onInput={(description) => setSettingsDraft({ ...settingsDraft, description })}
             autofocus
           />
           <Field
@@ -197,21 +205,21 @@ function RoleSettings({ name, can }: { name: string; can: Can }) {
             type="number"
             min={3600}
             required
-            value={settings.seconds}
-            onInput={(seconds) => setSettings({ ...settings, seconds })}
+            value={settingsDraft.maxSessionSeconds}
+            onInput={(maxSessionSeconds) => setSettingsDraft({ ...settingsDraft, maxSessionSeconds })}
             hint="From 3600 (1 hour) to 43200 (12 hours)."
           />
         </ConfirmDialog>
       )}
-      {trustDraft !== undefined && (
+      {trustPolicyDraft !== undefined && (
         <ConfirmDialog
           title={`Trust policy of ${name}`}
           confirmLabel="Save"
           isWide
-          onConfirm={() => setTrustPolicy(name, trustDraft).then(loadedRole.reload)}
-          onClose={() => setTrustDraft(undefined)}
+          onConfirm={() => setTrustPolicy(name, trustPolicyDraft).then(roleLoad.reload)}
+          onClose={() => setTrustPolicyDraft(undefined)}
         >
-          <Field label="Trust policy" rows={14} value={trustDraft} onInput={setTrustDraft} />
+          <Field label="Trust policy" rows={14} value={trustPolicyDraft} onInput={setTrustPolicyDraft} />
         </ConfirmDialog>
       )}
     </>

@@ -3,7 +3,7 @@ import { useState } from "preact/hooks";
 import { createKmsKey, type KeyAction, type KmsKey, updateKmsKey } from "../lib/admin.ts";
 import { formatDateTime } from "../lib/format.ts";
 import { href } from "../lib/route.ts";
-import { DetailList, Field, Heading, Pending, Section, Status, showToast } from "../ui/components.tsx";
+import { DetailList, Field, Heading, LoadStatus, Section, Status, showToast } from "../ui/components.tsx";
 import { ConfirmDialog } from "../ui/dialog.tsx";
 import { Table } from "../ui/table.tsx";
 import { AdminCommand } from "./advice.tsx";
@@ -13,17 +13,19 @@ import { isAllowed, type PageProps } from "./props.ts";
 const MANAGE_KEYS_ACTION = "tenfour:ManageKeys";
 
 const formatUnixTime = (seconds: number | null): string => formatDateTime(new Date((seconds ?? 0) * 1000));
-const lastRotation = (key: KmsKey): string => (key.versions > 1 ? formatUnixTime(key.rotated_s) : "never");
+const formatLastRotation = (key: KmsKey): string => (key.versions > 1 ? formatUnixTime(key.rotated_s) : "never");
 
-function keyStatus({ state, delete_at_s: deleteAt }: KmsKey) {
+function keyStatus({ state, delete_at_s: deleteAtSeconds }: KmsKey) {
   if (state === "pending-deletion")
     return (
-      <Status kind="critical">{deleteAt ? `to be deleted on ${formatUnixTime(deleteAt)}` : "pending deletion"}</Status>
+      <Status kind="critical">
+        {deleteAtSeconds ? `to be deleted on ${formatUnixTime(deleteAtSeconds)}` : "pending deletion"}
+      </Status>
     );
   return <Status kind={state === "enabled" ? "ok" : "warning"}>{state}</Status>;
 }
 
-export function Keys({ me }: PageProps) {
+export function EncryptionKeyList({ currentUser }: PageProps) {
   const cluster = useCluster();
   const [draft, setDraft] = useState<{ id: string; description: string }>();
   const keys = cluster.value?.encryption_keys;
@@ -38,14 +40,14 @@ export function Keys({ me }: PageProps) {
       <p class="muted">
         The cluster's own keys, for SSE-S3 and SSE-KMS. Keys of Vault and AWS KMS are managed in those services.
       </p>
-      {isAllowed(me, MANAGE_KEYS_ACTION) && (
+      {isAllowed(currentUser, MANAGE_KEYS_ACTION) && (
         <div class="toolbar">
           <button type="button" class="primary" onClick={() => setDraft({ id: "", description: "" })}>
             New key
           </button>
         </div>
       )}
-      <Pending load={cluster} />
+      <LoadStatus load={cluster} />
       {keys?.length === 0 && (
         <p class="empty">No keys yet. The key “default” is created with the first encrypted object.</p>
       )}
@@ -57,7 +59,7 @@ export function Keys({ me }: PageProps) {
           { label: "State", cell: keyStatus },
           { label: "Description", class: "wide-only key", cell: ({ description }) => description },
           { label: "Created", class: "wide-only nowrap", cell: (key) => formatUnixTime(key.created_s) },
-          { label: "Last rotated", cell: lastRotation },
+          { label: "Last rotated", cell: formatLastRotation },
         ]}
       />
       {draft && (
@@ -116,7 +118,7 @@ function availableActions({ state, restricted }: KmsKey): KeyAction[] {
   return state === "enabled" ? ["rotate", restriction, "disable", "delete"] : ["enable", restriction, "delete"];
 }
 
-export function KeyPage({ params, me }: PageProps) {
+export function EncryptionKeyPage({ params, currentUser }: PageProps) {
   const id = params.id ?? "";
   const cluster = useCluster();
   const [pendingAction, setPendingAction] = useState<KeyAction>();
@@ -137,7 +139,7 @@ export function KeyPage({ params, me }: PageProps) {
         <a href={href("keys")}>Encryption keys</a>
       </nav>
       <Heading>{id}</Heading>
-      <Pending load={cluster} />
+      <LoadStatus load={cluster} />
       {cluster.value && !key && <p class="notice">This key does not exist.</p>}
       {key && (
         <div class="panel">
@@ -150,13 +152,13 @@ export function KeyPage({ params, me }: PageProps) {
                 key.restricted ? "Users whose policies allow it" : "Everybody who may read or write the object",
               ],
               ["Created", formatUnixTime(key.created_s)],
-              ["Last rotated", lastRotation(key)],
+              ["Last rotated", formatLastRotation(key)],
               ["Versions", key.versions],
             ]}
           />
         </div>
       )}
-      {key && isAllowed(me, MANAGE_KEYS_ACTION) && (
+      {key && isAllowed(currentUser, MANAGE_KEYS_ACTION) && (
         <Section title="Actions">
           <ul class="action-list">
             {availableActions(key).map((action) => (

@@ -20,7 +20,7 @@ interface ActionSpec {
 }
 
 export function availableActions(node: Node): ActionSpec[] {
-  const usedSize = formatBytes(nodeUsage(node).used);
+  const usedSize = formatBytes(nodeUsage(node).usedBytes);
   const remove: ActionSpec = {
     action: "remove",
     confirmLabel: "Remove permanently",
@@ -93,55 +93,55 @@ export function availableActions(node: Node): ActionSpec[] {
 }
 
 export function NodeActions({ node, cluster, onDone }: { node: Node; cluster: Cluster; onDone: () => void }) {
-  const [pending, setPending] = useState<ActionSpec>();
+  const [pendingSpec, setPendingSpec] = useState<ActionSpec>();
   const [selectedId, setSelectedId] = useState("");
-  const waitingIds = cluster.nodes.filter(({ state }) => state === "waiting").map(({ id }) => id);
-  const replacementId = selectedId || String(waitingIds[0] ?? "");
+  const waitingNodeIds = cluster.nodes.filter(({ state }) => state === "waiting").map(({ id }) => id);
+  const replacementId = selectedId || String(waitingNodeIds[0] ?? "");
   const onConfirm = async (overrides: Record<string, true>) => {
-    if (!pending) return;
+    if (!pendingSpec) return;
     const options = {
-      ...pending.options,
+      ...pendingSpec.options,
       ...overrides,
-      ...(pending.action === "replace" && { by: Number(replacementId) }),
+      ...(pendingSpec.action === "replace" && { by: Number(replacementId) }),
     };
-    showToast(await updateNode(node.id, pending.action, options));
+    showToast(await updateNode(node.id, pendingSpec.action, options));
     onDone();
   };
-  const needsReplacement = pending?.action === "replace" && !replacementId;
+  const isReplacementMissing = pendingSpec?.action === "replace" && !replacementId;
   return (
     <section aria-labelledby="node-actions">
       <h2 id="node-actions">Actions</h2>
       <ul class="action-list">
         {availableActions(node).map((spec) => (
           <li key={spec.confirmLabel}>
-            <button type="button" class={spec.isDangerous ? "danger" : ""} onClick={() => setPending(spec)}>
+            <button type="button" class={spec.isDangerous ? "danger" : ""} onClick={() => setPendingSpec(spec)}>
               {spec.confirmLabel}
             </button>
             <span>{spec.hint}</span>
           </li>
         ))}
       </ul>
-      {pending && (
+      {pendingSpec && (
         <ConfirmDialog
-          title={pending.title}
-          confirmLabel={pending.confirmLabel}
+          title={pendingSpec.title}
+          confirmLabel={pendingSpec.confirmLabel}
           onConfirm={onConfirm}
-          onClose={() => setPending(undefined)}
-          isIncomplete={needsReplacement}
-          {...(pending.isDangerous && { isDangerous: true })}
+          onClose={() => setPendingSpec(undefined)}
+          isIncomplete={isReplacementMissing}
+          {...(pendingSpec.isDangerous && { isDangerous: true })}
         >
-          <p>{pending.confirmation}</p>
-          {needsReplacement && (
+          <p>{pendingSpec.confirmation}</p>
+          {isReplacementMissing && (
             <p class="notice">
               No new node is waiting. First start one, as described under Hosts, “Add a host”, but do not add it to the
               cluster.
             </p>
           )}
-          {pending.action === "replace" && waitingIds.length > 0 && (
+          {pendingSpec.action === "replace" && waitingNodeIds.length > 0 && (
             <Select
               label="New node"
               value={replacementId}
-              options={waitingIds.map((id) => [String(id), `Node ${id}`])}
+              options={waitingNodeIds.map((id) => [String(id), `Node ${id}`])}
               onChange={setSelectedId}
             />
           )}

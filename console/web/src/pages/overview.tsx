@@ -4,22 +4,22 @@ import { type BucketImport, type Cluster, getCluster, type Node } from "../lib/a
 import { formatBytes, formatCount, formatDuration, pluralize } from "../lib/format.ts";
 import { href } from "../lib/route.ts";
 import { ErrorNotice, Heading, Loading, Status, UsageBar } from "../ui/components.tsx";
-import { type Loaded, useLoad } from "../ui/load.ts";
+import { type LoadState, useLoad } from "../ui/load.ts";
 import { TrafficSection } from "./traffic.tsx";
 
 const POLL_INTERVAL_MS = 3000;
 
-export const useCluster = (): Loaded<Cluster> => useLoad(getCluster, ["cluster"], POLL_INTERVAL_MS);
+export const useCluster = (): LoadState<Cluster> => useLoad(getCluster, ["cluster"], POLL_INTERVAL_MS);
 
 const HEALTH_LABELS = { ok: "Healthy", warning: "Warning", critical: "Critical" };
 
 export function Overview() {
-  const { value, error, reload } = useCluster();
+  const { value: cluster, error, reload } = useCluster();
   return (
     <>
-      {!value && !error && <Loading label="Loading cluster status" />}
+      {!cluster && !error && <Loading label="Loading cluster status" />}
       {Boolean(error) && <ErrorNotice error={error} retry={reload} />}
-      {value && <HealthReport cluster={value} />}
+      {cluster && <HealthReport cluster={cluster} />}
       <TrafficSection />
     </>
   );
@@ -43,7 +43,7 @@ function HealthReport({ cluster }: { cluster: Cluster }) {
         <FreeCapacity cluster={cluster} />
         <Rebalancing cluster={cluster} />
         {cluster.imports?.map((bucketImport) => (
-          <Import key={bucketImport.bucket} progress={bucketImport} />
+          <ImportProgress key={bucketImport.bucket} progress={bucketImport} />
         ))}
       </dl>
     </>
@@ -156,17 +156,17 @@ function Repair({ cluster: { repair } }: { cluster: Cluster }) {
 }
 
 function FailureTolerance({ cluster }: { cluster: Cluster }) {
-  const { nodes_that_may_be_lost: nodes, disks_that_may_be_lost: disks } = cluster;
-  const replicas = cluster.metadata_replicas_that_may_be_lost;
+  const { nodes_that_may_be_lost: nodeCount, disks_that_may_be_lost: diskCount } = cluster;
+  const replicaCount = cluster.metadata_replicas_that_may_be_lost;
   const value =
-    nodes === null || disks === null
+    nodeCount === null || diskCount === null
       ? "None: objects are unreadable"
-      : `${pluralize(nodes, "more node")} or ${pluralize(disks, "disk")}`;
+      : `${pluralize(nodeCount, "more node")} or ${pluralize(diskCount, "disk")}`;
   return (
     <Stat name="Failure tolerance" value={value}>
       <p>
         {cluster.stripes_unreadable > 0 && `${pluralize(cluster.stripes_unreadable, "stripe")} cannot be read. `}
-        {`${replicas ? pluralize(replicas, "metadata replica") : "No metadata replica"} may fail. `}
+        {`${replicaCount ? pluralize(replicaCount, "metadata replica") : "No metadata replica"} may fail. `}
         {!cluster.stripes_counted_all && "Not all objects were checked, so the actual tolerance may be lower."}
       </p>
     </Stat>
@@ -186,8 +186,8 @@ function FreeCapacity({ cluster: { space } }: { cluster: Cluster }) {
 }
 
 function Rebalancing({ cluster: { rebalancing } }: { cluster: Cluster }) {
-  const slots = rebalancing.slots_moving + rebalancing.slots_waiting;
-  if (!slots) return <Stat name="Rebalancing" value="Nothing to move" />;
+  const slotCount = rebalancing.slots_moving + rebalancing.slots_waiting;
+  if (!slotCount) return <Stat name="Rebalancing" value="Nothing to move" />;
   const secondsLeft = rebalancing.seconds_left;
   const value = rebalancing.paused
     ? "Paused"
@@ -197,7 +197,7 @@ function Rebalancing({ cluster: { rebalancing } }: { cluster: Cluster }) {
   return (
     <Stat name="Rebalancing" value={value}>
       <p>
-        {formatBytes(rebalancing.bytes_left)} to move in {formatCount(slots)} shard slots. Objects remain readable.
+        {formatBytes(rebalancing.bytes_left)} to move in {formatCount(slotCount)} shard slots. Objects remain readable.
       </p>
     </Stat>
   );
@@ -210,7 +210,7 @@ const IMPORT_LABELS = {
   incomplete: "Some keys failed",
 };
 
-function Import({ progress }: { progress: BucketImport }) {
+function ImportProgress({ progress }: { progress: BucketImport }) {
   const { state, percent, seconds_left: secondsLeft } = progress;
   const value = secondsLeft === null ? IMPORT_LABELS[state] : `${formatDuration(secondsLeft)} left`;
   return (

@@ -5,18 +5,18 @@ import { getVersioning } from "../lib/settings.ts";
 import { ConfirmDialog } from "../ui/dialog.tsx";
 import { useLoad } from "../ui/load.ts";
 
-const SHOWN_MAX = 5;
+const SHOWN_KEYS_MAX = 5;
 
 interface ConflictProps {
   bucket: string;
-  existing: Set<string>;
+  existingKeys: Set<string>;
   shouldReplace: boolean;
   onChange: (shouldReplace: boolean) => void;
 }
 
-export function ConflictChoice({ bucket, existing, shouldReplace, onChange }: ConflictProps) {
+export function ConflictChoice({ bucket, existingKeys, shouldReplace, onChange }: ConflictProps) {
   const versioning = useLoad(() => getVersioning(bucket), ["versioning", bucket]).value;
-  const pronoun = existing.size === 1 ? "it" : "them";
+  const pronoun = existingKeys.size === 1 ? "it" : "them";
   const replacementNote =
     versioning === "Enabled"
       ? "Versioning is enabled, so replaced files can be restored."
@@ -26,16 +26,18 @@ export function ConflictChoice({ bucket, existing, shouldReplace, onChange }: Co
   return (
     <>
       <p>
-        {pluralize(existing.size, "file already exists", "files already exist")} in {bucket}:
+        {pluralize(existingKeys.size, "file already exists", "files already exist")} in {bucket}:
       </p>
       <ul class="key">
-        {[...existing]
+        {[...existingKeys]
           .sort()
-          .slice(0, SHOWN_MAX)
+          .slice(0, SHOWN_KEYS_MAX)
           .map((key) => (
             <li key={key}>{key}</li>
           ))}
-        {existing.size > SHOWN_MAX && <li class="muted">and {formatCount(existing.size - SHOWN_MAX)} more</li>}
+        {existingKeys.size > SHOWN_KEYS_MAX && (
+          <li class="muted">and {formatCount(existingKeys.size - SHOWN_KEYS_MAX)} more</li>
+        )}
       </ul>
       <div class="choice" role="radiogroup" aria-label="Existing files">
         {[false, true].map((isReplace) => (
@@ -57,12 +59,12 @@ export function ConflictChoice({ bucket, existing, shouldReplace, onChange }: Co
 
 interface OverwriteDialogProps {
   bucket: string;
-  existing: Set<string>;
+  existingKeys: Set<string>;
   onConfirm: (shouldReplace: boolean) => void;
   onClose: () => void;
 }
 
-export function OverwriteDialog({ bucket, existing, onConfirm, onClose }: OverwriteDialogProps) {
+export function OverwriteDialog({ bucket, existingKeys, onConfirm, onClose }: OverwriteDialogProps) {
   const [shouldReplace, setShouldReplace] = useState(false);
   return (
     <ConfirmDialog
@@ -72,7 +74,7 @@ export function OverwriteDialog({ bucket, existing, onConfirm, onClose }: Overwr
       onConfirm={async () => onConfirm(shouldReplace)}
       onClose={onClose}
     >
-      <ConflictChoice {...{ bucket, existing, shouldReplace }} onChange={setShouldReplace} />
+      <ConflictChoice {...{ bucket, existingKeys, shouldReplace }} onChange={setShouldReplace} />
     </ConfirmDialog>
   );
 }

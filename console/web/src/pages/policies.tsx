@@ -11,9 +11,9 @@ import {
   listPolicies,
   putInlinePolicy,
 } from "../lib/iam.ts";
-import { ErrorNotice, Field, Pending, Section, Select } from "../ui/components.tsx";
+import { ErrorNotice, Field, LoadStatus, Section, Select } from "../ui/components.tsx";
 import { ConfirmDialog, Dialog } from "../ui/dialog.tsx";
-import { type Can, useAction, useLoad } from "../ui/load.ts";
+import { type PermissionCheck, useAction, useLoad } from "../ui/load.ts";
 
 const POLICY_TEMPLATE = {
   Version: "2012-10-17",
@@ -23,37 +23,45 @@ const POLICY_TEMPLATE = {
   ],
 };
 
-export function Policies({ entity, can }: { entity: EntityRef; can: Can }) {
-  const canChange = (verb: string) => can(`iam:${verb}${entity.kind}Policy`);
+export function Policies({ entity, can }: { entity: EntityRef; can: PermissionCheck }) {
+  const allowsPolicyVerb = (verb: string) => can(`iam:${verb}${entity.kind}Policy`);
   const policies = useLoad(async () => {
-    const managed = canChange("Attach") && can("iam:ListPolicies") ? listPolicies() : [];
-    const [attached, inline, all] = await Promise.all([
+    const managedRequest = allowsPolicyVerb("Attach") && can("iam:ListPolicies") ? listPolicies() : [];
+    const [attached, inline, managed] = await Promise.all([
       listAttachedPolicies(entity),
       listInlinePolicies(entity),
-      managed,
+      managedRequest,
     ]);
-    return { attached, inline, attachable: all.filter(({ arn }) => !attached.some((policy) => policy.arn === arn)) };
+    return {
+      attached,
+      inline,
+      attachable: managed.filter(({ arn }) => !attached.some((policy) => policy.arn === arn)),
+    };
   }, ["policies", entity]);
-  const [error, run] = useAction(policies.reload);
+  const [error, runAction] = useAction(policies.reload);
   const [selectedArn, setSelectedArn] = useState("");
-  const [opened, setOpened] = useState<{ name: string; text: string; isNew: boolean }>();
+  const [openedPolicy, setOpenedPolicy] = useState<{ name: string; text: string; isNew: boolean }>();
   const [policyToRemove, setPolicyToRemove] = useState<string>();
-  const openPolicy = (name: string) =>
-    run(async () => setOpened({ name, text: await getInlinePolicy(entity, name), isNew: false }));
+  const showInlinePolicy = (name: string) =>
+    runAction(async () => setOpenedPolicy({ name, text: await getInlinePolicy(entity, name), isNew: false }));
   const { attached = [], inline = [], attachable = [] } = policies.value ?? {};
-  const isNameTaken = Boolean(opened?.isNew && inline.includes(opened.name));
-  const openLabel = canChange("Put") ? "Edit" : "View";
+  const isNameTaken = Boolean(openedPolicy?.isNew && inline.includes(openedPolicy.name));
+  const openLabel = allowsPolicyVerb("Put") ? "Edit" : "View";
   return (
     <Section title="Policies">
-      <Pending load={policies} />
+      <LoadStatus load={policies} />
       <ErrorNotice error={error} />
       {policies.value && attached.length + inline.length === 0 && <p>No policies of its own.</p>}
       <ul class="item-list">
         {attached.map(({ name, arn }) => (
           <li key={arn}>
             <span>{name}</span>
-            {canChange("Detach") && (
-              <button type="button" aria-label={`Remove ${name}`} onClick={() => run(() => detachPolicy(entity, arn))}>
+            {allowsPolicyVerb("Detach") && (
+              <button
+                type="button"
+                aria-label={`Remove ${name}`}
+                onClick={() => runAction(() => detachPolicy(entity, arn))}
+              >
                 Remove
               </button>
             )}
@@ -65,12 +73,12 @@ export function Policies({ entity, can }: { entity: EntityRef; can: Can }) {
               {name} <span class="muted small">inline</span>
             </span>
             <span class="row-actions">
-              {canChange("Get") && (
-                <button type="button" aria-label={`${openLabel} ${name}`} onClick={() => openPolicy(name)}>
+              {allowsPolicyVerb("Get") && (
+                <button type="button" aria-label={`${openLabel} ${name}`} onClick={() => showInlinePolicy(name)}>
                   {openLabel}
                 </button>
               )}
-              {canChange("Delete") && (
+              {allowsPolicyVerb("Delete") && (
                 <button type="button" aria-label={`Remove ${name}`} onClick={() => setPolicyToRemove(name)}>
                   Remove
                 </button>
@@ -91,45 +99,52 @@ export function Policies({ entity, can }: { entity: EntityRef; can: Can }) {
             <button
               type="button"
               disabled={!selectedArn}
-              onClick={() => run(() => attachPolicy(entity, selectedArn).then(() => setSelectedArn("")))}
+              onClick={() => runAction(() => attachPolicy(entity, selectedArn).then(() => setSelectedArn("")))}
             >
               Attach
             </button>
           </>
         )}
-        {policies.value && canChange("Put") && (
+        {policies.value && allowsPolicyVerb("Put") && (
           <button
             type="button"
-            onClick={() => setOpened({ name: "", text: JSON.stringify(POLICY_TEMPLATE, null, 2), isNew: true })}
+            onClick={() => setOpenedPolicy({ name: "", text: JSON.stringify(POLICY_TEMPLATE, null, 2), isNew: true })}
           >
             Create inline policy
           </button>
         )}
       </div>
-      {opened && !canChange("Put") && (
-        <Dialog title={opened.name} isWide onClose={() => setOpened(undefined)}>
-          <pre class="panel">{opened.text}</pre>
+      {openedPolicy && !allowsPolicyVerb("Put") && (
+        <Dialog title={openedPolicy.name} isWide onClose={() => setOpenedPolicy(undefined)}>
+          <pre class="panel">{openedPolicy.text}</pre>
         </Dialog>
       )}
-      {opened && canChange("Put") && (
+      {openedPolicy && allowsPolicyVerb("Put") && (
         <ConfirmDialog
-          title={opened.isNew ? `New inline policy for ${entity.name}` : `Edit ${opened.name} for ${entity.name}`}
+          title={
+            openedPolicy.isNew ? `New inline policy for ${entity.name}` : `Edit ${openedPolicy.name} for ${entity.name}`
+          }
           confirmLabel="Save"
           isWide
-          isIncomplete={!opened.name || isNameTaken}
-          onConfirm={() => putInlinePolicy(entity, opened.name, opened.text).then(policies.reload)}
-          onClose={() => setOpened(undefined)}
+          isIncomplete={!openedPolicy.name || isNameTaken}
+          onConfirm={() => putInlinePolicy(entity, openedPolicy.name, openedPolicy.text).then(policies.reload)}
+          onClose={() => setOpenedPolicy(undefined)}
         >
-          {opened.isNew && (
+          {openedPolicy.isNew && (
             <Field
               label="Name"
-              value={opened.name}
-              onInput={(name) => setOpened({ ...opened, name })}
+              value={openedPolicy.name}
+              onInput={(name) => setOpenedPolicy({ ...openedPolicy, name })}
               hint={isNameTaken && "A policy with this name already exists."}
               autofocus
             />
           )}
-          <Field label="Policy" rows={16} value={opened.text} onInput={(text) => setOpened({ ...opened, text })} />
+          <Field
+            label="Policy"
+            rows={16}
+            value={openedPolicy.text}
+            onInput={(text) => setOpenedPolicy({ ...openedPolicy, text })}
+          />
         </ConfirmDialog>
       )}
       {policyToRemove && (

@@ -8,7 +8,7 @@ import { type ObjectInfo, readFirstBytes } from "../lib/s3.ts";
 import { ErrorNotice, Loading } from "../ui/components.tsx";
 import { useLoad } from "../ui/load.ts";
 
-const TEXT_BYTES = 256 << 10;
+const PREVIEW_BYTES_MAX = 256 << 10;
 const CSV_ROWS_MAX = 100;
 
 function formatJson(text: string): string {
@@ -22,16 +22,14 @@ function formatJson(text: string): string {
 interface PreviewProps {
   bucket: string;
   objectKey: string;
-  version: string | undefined;
+  versionId: string | undefined;
   info: ObjectInfo;
 }
 
 export function Preview(props: PreviewProps) {
-  const { bucket, objectKey: key, version, info } = props;
-  const kind = previewKind(info.type, key);
-  const [mediaUrl] = useState(() =>
-    kind === "text" ? "" : sameOriginLink({ bucket, key, query: { versionId: version } }),
-  );
+  const { bucket, objectKey: key, versionId, info } = props;
+  const kind = previewKind(info.contentType, key);
+  const [mediaUrl] = useState(() => (kind === "text" ? "" : sameOriginLink({ bucket, key, query: { versionId } })));
   const [hasFailed, setFailed] = useState(false);
   if (info.bytes === 0) return <p class="muted">The file is empty.</p>;
   if (hasFailed) return <p class="muted">The browser cannot display this file.</p>;
@@ -48,35 +46,37 @@ export function Preview(props: PreviewProps) {
   );
 }
 
-function TextPreview({ bucket, objectKey: key, version, info }: PreviewProps) {
-  const isTruncated = info.bytes > TEXT_BYTES;
-  const load = async () => ({ text: decodeText(await readFirstBytes(bucket, key, TEXT_BYTES, version), isTruncated) });
-  const { value, error } = useLoad(load, ["preview", bucket, key, version, info.etag]);
+function TextPreview({ bucket, objectKey: key, versionId, info }: PreviewProps) {
+  const isTruncated = info.bytes > PREVIEW_BYTES_MAX;
+  const load = async () => ({
+    text: decodeText(await readFirstBytes(bucket, key, PREVIEW_BYTES_MAX, versionId), isTruncated),
+  });
+  const { value, error } = useLoad(load, ["preview", bucket, key, versionId, info.etag]);
   if (error) return <ErrorNotice error={error} />;
   if (!value) return <Loading />;
   if (value.text === undefined) return <p class="muted">No preview is available for this file type.</p>;
-  const isTable = /^text\/(csv|tab-separated)/.test(info.type) || /\.(csv|tsv)$/i.test(key);
-  const isJson = !isTruncated && (/\bjson\b/.test(info.type) || /\.json$/i.test(key));
+  const isTable = /^text\/(csv|tab-separated)/.test(info.contentType) || /\.(csv|tsv)$/i.test(key);
+  const isJson = !isTruncated && (/\bjson\b/.test(info.contentType) || /\.json$/i.test(key));
   return (
     <>
       {isTable ? (
-        <Table rows={parseCsv(value.text, CSV_ROWS_MAX, isTruncated)} />
+        <CsvTable rows={parseCsv(value.text, CSV_ROWS_MAX, isTruncated)} />
       ) : (
         <pre>{isJson ? formatJson(value.text) : value.text}</pre>
       )}
-      {isTruncated && <p class="muted small">Showing the first {formatBytes(TEXT_BYTES)}.</p>}
+      {isTruncated && <p class="muted small">Showing the first {formatBytes(PREVIEW_BYTES_MAX)}.</p>}
     </>
   );
 }
 
-function Table({ rows: [head, ...body] }: { rows: string[][] }) {
+function CsvTable({ rows: [headerRow, ...dataRows] }: { rows: string[][] }) {
   // Use indexes as keys, because rows and cells have no other identity.
   return (
     <div class="scrollable">
       <table>
         <thead>
           <tr>
-            {head?.map((cell, column) => (
+            {headerRow?.map((cell, column) => (
               <th scope="col" key={`${column}`}>
                 {cell}
               </th>
@@ -84,7 +84,7 @@ function Table({ rows: [head, ...body] }: { rows: string[][] }) {
           </tr>
         </thead>
         <tbody>
-          {body.map((row, index) => (
+          {dataRows.map((row, index) => (
             <tr key={`${index}`}>
               {row.map((cell, column) => (
                 <td key={`${column}`}>{cell}</td>

@@ -3,7 +3,8 @@ import type { Whoami } from "../lib/admin.ts";
 
 export interface PageProps {
   params: Record<string, string>;
-  me: Whoami;
+  currentUser: Whoami;
 }
 
-export const isAllowed = (me: Whoami, action: string): boolean => me.root || me.may.includes(action);
+export const isAllowed = (currentUser: Whoami, action: string): boolean =>
+  currentUser.root || currentUser.may.includes(action);

@@ -19,13 +19,17 @@ export function Requests() {
   const [isPaused, setPaused] = useState(false);
   const [errorsOnly, setErrorsOnly] = useState(false);
   const [expandedId, setExpandedId] = useState<string>();
-  const { value, error, reload } = useLoad(getAuditLog, ["audit"], isPaused || expandedId ? 0 : POLL_INTERVAL_MS);
+  const {
+    value: auditLog,
+    error,
+    reload,
+  } = useLoad(getAuditLog, ["audit"], isPaused || expandedId ? 0 : POLL_INTERVAL_MS);
   const matchesFilter = (entry: AuditEntry) =>
     (!errorsOnly || (entry.status ?? 500) >= 400) &&
     `${principalOf(entry)} ${entry.access_key} ${actionOf(entry)} ${resourceOf(entry)} ${entry.source} ${entry.error} ${entry.request_id}`
       .toLowerCase()
       .includes(filter.toLowerCase());
-  const entries = value?.filter(matchesFilter) ?? [];
+  const entries = auditLog?.filter(matchesFilter) ?? [];
   return (
     <>
       <Heading>Recent requests</Heading>
@@ -52,8 +56,8 @@ export function Requests() {
         </label>
       </div>
       <ErrorNotice error={error} retry={reload} />
-      {!value && !error && <Loading />}
-      {value && !entries.length && <p>No matching requests.</p>}
+      {!auditLog && !error && <Loading />}
+      {auditLog && !entries.length && <p>No matching requests.</p>}
       {entries.length > 0 && (
         <div class="scrollable">
           <table>
@@ -94,7 +98,7 @@ export function Requests() {
                   {expandedId === idOf(entry) && (
                     <tr class="details">
                       <td colSpan={6}>
-                        <Details entry={entry} />
+                        <RequestDetails entry={entry} />
                       </td>
                     </tr>
                   )}
@@ -119,7 +123,7 @@ function ResponseStatus({ entry }: { entry: AuditEntry }) {
   );
 }
 
-function Details({ entry }: { entry: AuditEntry }) {
+function RequestDetails({ entry }: { entry: AuditEntry }) {
   const fields: [string, string | null | undefined][] = [
     ["Time", formatTimestamp(new Date(entry.time))],
     ["Decision", entry.decision && `${entry.decision}: ${entry.reason}`],

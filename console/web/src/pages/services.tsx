@@ -3,8 +3,8 @@
 import { useState } from "preact/hooks";
 import { type Backup, backUpMetadata, type Cluster, getServices, type Replica } from "../lib/admin.ts";
 import { formatBytes, formatCount, formatDuration, formatTimestamp, pluralize } from "../lib/format.ts";
-import { now } from "../lib/session.ts";
-import { ErrorNotice, Heading, Pager, Pending, Section, Status, showToast } from "../ui/components.tsx";
+import { gatewayNow } from "../lib/session.ts";
+import { ErrorNotice, Heading, LoadStatus, Pager, Section, Status, showToast } from "../ui/components.tsx";
 import { useAction, useLoad, useLocalPages } from "../ui/load.ts";
 import { Table } from "../ui/table.tsx";
 import { AdminCommand, ReplicaDownAdvice } from "./advice.tsx";
@@ -19,13 +19,13 @@ const POLL_INTERVAL_MS = 5000;
 const GATEWAY_SILENCE_MS = 45_000;
 const BACKUPS_PER_PAGE = 10;
 
-export function Services({ me }: PageProps) {
+export function Services({ currentUser }: PageProps) {
   const cluster = useCluster();
   const services = useLoad(getServices, ["services"], POLL_INTERVAL_MS);
   return (
     <>
       <Heading>Services</Heading>
-      <Pending load={cluster.error ? cluster : services} />
+      <LoadStatus load={cluster.error ? cluster : services} />
       {services.value && <Replicas replicas={services.value.replicas} />}
       {services.value && cluster.value && (
         <>
@@ -33,7 +33,7 @@ export function Services({ me }: PageProps) {
           <Gateways cluster={cluster.value} />
           <Backups
             backups={services.value.backups}
-            canBackUp={isAllowed(me, "tenfour:UpdateCluster")}
+            canBackUp={isAllowed(currentUser, "tenfour:UpdateCluster")}
             reload={services.reload}
           />
           <EventTargets cluster={cluster.value} />
@@ -109,7 +109,7 @@ function MetadataGroups({ cluster }: { cluster: Cluster }) {
 }
 
 function Gateways({ cluster: { leases } }: { cluster: Cluster }) {
-  const silent = leases.filter((lease) => (lease.silent_ms ?? 0) > GATEWAY_SILENCE_MS);
+  const silentLeases = leases.filter((lease) => (lease.silent_ms ?? 0) > GATEWAY_SILENCE_MS);
   return (
     <Section title="Gateways">
       <Table
@@ -120,7 +120,11 @@ function Gateways({ cluster: { leases } }: { cluster: Cluster }) {
           {
             label: "State",
             cell: (lease) =>
-              silent.includes(lease) ? <Status kind="critical">not responding</Status> : <Status kind="ok">up</Status>,
+              silentLeases.includes(lease) ? (
+                <Status kind="critical">not responding</Status>
+              ) : (
+                <Status kind="ok">up</Status>
+              ),
           },
           {
             label: "Last heartbeat",
@@ -128,12 +132,12 @@ function Gateways({ cluster: { leases } }: { cluster: Cluster }) {
           },
         ]}
       />
-      {silent.length > 0 && (
+      {silentLeases.length > 0 && (
         <div class="guide">
           <p>
             The space of deleted objects is not freed while a gateway does not respond. Restart it or, if it is
             permanently gone, run:
-            {silent.map(({ gateway }) => (
+            {silentLeases.map(({ gateway }) => (
               <AdminCommand key={gateway} words={["gateway", "forget", gateway]} />
             ))}
           </p>
@@ -145,14 +149,14 @@ function Gateways({ cluster: { leases } }: { cluster: Cluster }) {
 
 function Backups({ backups, canBackUp, reload }: { backups: Backup[]; canBackUp: boolean; reload: () => void }) {
   const [isBusy, setBusy] = useState(false);
-  const [error, run] = useAction(reload);
+  const [error, runAction] = useAction(reload);
   const backUp = async () => {
     setBusy(true);
-    await run(() => backUpMetadata().then(() => showToast("Backup complete.")));
+    await runAction(() => backUpMetadata().then(() => showToast("Backup complete.")));
     setBusy(false);
   };
   const pages = useLocalPages(backups, BACKUPS_PER_PAGE, []);
-  const formatAge = (backup: Backup) => formatDuration((now().getTime() - backup.taken_ms) / 1000);
+  const formatAge = (backup: Backup) => formatDuration((gatewayNow().getTime() - backup.taken_ms) / 1000);
   return (
     <Section title="Metadata backups">
       <p class="muted">

@@ -3,13 +3,13 @@ import { useState } from "preact/hooks";
 import { ApiError } from "../lib/errors.ts";
 import { baseName, formatCount, formatExpiry, pluralize } from "../lib/format.ts";
 import { s3, s3Endpoint, shareLink } from "../lib/request.ts";
-import { type Entry, KEYS_MAX, listObjects } from "../lib/s3.ts";
-import { getSignInKeys, session } from "../lib/session.ts";
+import { KEYS_PER_REQUEST_MAX, type ListingEntry, listObjects } from "../lib/s3.ts";
+import { getSignInCredentials, session } from "../lib/session.ts";
 import { isSharePage, renderSharePage, type SharedFile, sharePageName } from "../lib/share.ts";
-import type { Keys } from "../lib/sign.ts";
+import type { Credentials } from "../lib/sign.ts";
 import { CopyField, ErrorNotice } from "../ui/components.tsx";
 import { Dialog } from "../ui/dialog.tsx";
-import { Unlock } from "../ui/unlock.tsx";
+import { SecretKeyPrompt } from "../ui/unlock.tsx";
 
 const LIFETIMES = [
   { seconds: 3600, label: "1 hour" },
@@ -23,12 +23,12 @@ const FILES_MAX = 10_000;
  * Returns credentials that stay valid for `seconds`, if there are any. A link stops working when the credentials that
  * signed it expire.
  */
-export function keysFor(seconds: number): Keys | undefined {
-  const signInKeys = getSignInKeys();
-  if (signInKeys && !signInKeys.token) return signInKeys;
+export function credentialsValidFor(lifetimeSeconds: number): Credentials | undefined {
+  const signInCredentials = getSignInCredentials();
+  if (signInCredentials && !signInCredentials.token) return signInCredentials;
   const activeSession = session.value;
   const remainingMs = (activeSession?.expiresAtMs ?? Number.POSITIVE_INFINITY) - Date.now();
-  return activeSession && remainingMs >= seconds * 1000 ? activeSession.keys : undefined;
+  return activeSession && remainingMs >= lifetimeSeconds * 1000 ? activeSession.keys : undefined;
 }
 
 const LOOPBACK_HOST = /^(localhost|127\.|\[::1\])/;
@@ -36,22 +36,23 @@ const LOOPBACK_HOST = /^(localhost|127\.|\[::1\])/;
 interface ShareDialogProps {
   bucket: string;
   folder: string;
-  entries: Entry[];
+  entries: ListingEntry[];
   onClose: () => void;
-  version?: string | undefined;
+  versionId?: string | undefined;
 }
 
-export function ShareDialog({ bucket, folder, entries, onClose, version }: ShareDialogProps) {
-  const [seconds, setSeconds] = useState(86_400);
+export function ShareDialog({ bucket, folder, entries, onClose, versionId }: ShareDialogProps) {
+  const [lifetimeSeconds, setLifetimeSeconds] = useState(86_400);
   const [, rerender] = useState(0);
-  const first = entries[0];
-  const isFile = entries.length === 1 && first !== undefined && !first.isFolder;
-  const keys = keysFor(seconds);
-  const onlyKey = first && entries.length === 1 ? first.key : undefined;
+  const firstEntry = entries[0];
+  const isSingleFile = entries.length === 1 && firstEntry !== undefined && !firstEntry.isFolder;
+  const credentials = credentialsValidFor(lifetimeSeconds);
+  const onlyKey = firstEntry && entries.length === 1 ? firstEntry.key : undefined;
   const name =
     onlyKey === undefined ? pluralize(entries.length, "entry", "entries") : onlyKey ? baseName(onlyKey) : bucket;
   // A user who signed in with temporary credentials has no long-term key to enter.
-  const expiresTooSoon = !keys && Boolean(session.value && session.value.keys.accessKey === session.value.accessKey);
+  const expiresTooSoon =
+    !credentials && Boolean(session.value && session.value.keys.accessKey === session.value.accessKey);
   return (
     <Dialog title={`Share “${name}”`} onClose={onClose}>
       <fieldset class="choice">
@@ -61,8 +62,8 @@ export function ShareDialog({ bucket, folder, entries, onClose, version }: Share
             <input
               type="radio"
               name="time"
-              checked={lifetime.seconds === seconds}
-              onChange={() => setSeconds(lifetime.seconds)}
+              checked={lifetime.seconds === lifetimeSeconds}
+              onChange={() => setLifetimeSeconds(lifetime.seconds)}
             />
             {lifetime.label}
           </label>
@@ -73,19 +74,23 @@ export function ShareDialog({ bucket, folder, entries, onClose, version }: Share
           Your temporary credentials expire sooner, and the link would expire with them. Choose a shorter duration.
         </p>
       )}
-      {!keys && !expiresTooSoon && (
-        <Unlock
+      {!credentials && !expiresTooSoon && (
+        <SecretKeyPrompt
           reason="A link that outlasts your session must be signed with your secret key. Enter it again to continue."
-          onDone={() => rerender((renders) => renders + 1)}
+          onDone={() => rerender((count) => count + 1)}
         />
       )}
-      {keys && isFile && <FileLink {...{ bucket, seconds, keys, version }} objectKey={first.key} />}
-      {keys && !isFile && <FolderLink key={seconds} {...{ bucket, folder, entries, seconds, keys }} />}
+      {credentials && isSingleFile && (
+        <FileLink {...{ bucket, lifetimeSeconds, credentials, versionId }} objectKey={firstEntry.key} />
+      )}
+      {credentials && !isSingleFile && (
+        <FolderLink key={lifetimeSeconds} {...{ bucket, folder, entries, lifetimeSeconds, credentials }} />
+      )}
     </Dialog>
   );
 }
 
-function LinkNotes({ date, subject }: { date: Date; subject: string }) {
+function LinkNotes({ expires, subject }: { expires: Date; subject: string }) {
   return (
     <>
       {LOOPBACK_HOST.test(s3Endpoint().host) && (
@@ -95,31 +100,31 @@ function LinkNotes({ date, subject }: { date: Date; subject: string }) {
         </p>
       )}
       <p>
-        Anyone with this link can read {subject} until <strong>{formatExpiry(date)}</strong>, without signing in.
+        Anyone with this link can read {subject} until <strong>{formatExpiry(expires)}</strong>, without signing in.
       </p>
       <p class="muted small">To revoke it earlier, you must replace your secret key, which revokes all your links.</p>
     </>
   );
 }
 
-interface FileProps {
+interface FileLinkProps {
   bucket: string;
   objectKey: string;
-  seconds: number;
-  keys: Keys;
-  version?: string | undefined;
+  lifetimeSeconds: number;
+  credentials: Credentials;
+  versionId?: string | undefined;
 }
 
-function FileLink({ bucket, objectKey, seconds, keys, version }: FileProps) {
+function FileLink({ bucket, objectKey, lifetimeSeconds, credentials, versionId }: FileLinkProps) {
   // Keep the URL in state. It contains its signing time, so it would otherwise change on every render.
   const [link, setLink] = useState<{ inputs: string; url: string; error?: unknown; expires: Date }>();
-  const inputs = JSON.stringify([bucket, objectKey, seconds, keys.accessKey, version]);
+  const inputs = JSON.stringify([bucket, objectKey, lifetimeSeconds, credentials.accessKey, versionId]);
   if (link?.inputs !== inputs) {
-    const expires = new Date(Date.now() + seconds * 1000);
+    const expires = new Date(Date.now() + lifetimeSeconds * 1000);
     try {
       setLink({
         inputs,
-        url: shareLink({ bucket, key: objectKey, query: { versionId: version } }, seconds, keys),
+        url: shareLink({ bucket, key: objectKey, query: { versionId } }, lifetimeSeconds, credentials),
         expires,
       });
     } catch (error) {
@@ -131,16 +136,26 @@ function FileLink({ bucket, objectKey, seconds, keys, version }: FileProps) {
   return (
     <>
       <CopyField label="Link" text={link.url} />
-      <LinkNotes date={link.expires} subject="this file" />
+      <LinkNotes expires={link.expires} subject="this file" />
     </>
   );
 }
 
-async function listFiles(bucket: string, entries: Entry[], onProgress: (count: number) => void): Promise<Entry[]> {
+async function listFiles(
+  bucket: string,
+  entries: ListingEntry[],
+  onProgress: (count: number) => void,
+): Promise<ListingEntry[]> {
   const allFiles = entries.filter(({ isFolder }) => !isFolder);
   for (const { key: prefix } of entries.filter(({ isFolder }) => isFolder)) {
     for (let token: string | undefined; ; ) {
-      const { items, next } = await listObjects({ bucket, prefix, recursive: true, limit: KEYS_MAX, token });
+      const { items, next } = await listObjects({
+        bucket,
+        prefix,
+        recursive: true,
+        limit: KEYS_PER_REQUEST_MAX,
+        token,
+      });
       allFiles.push(...items.filter(({ key }) => !key.endsWith("/") && !isSharePage(key)));
       onProgress(allFiles.length);
       if (allFiles.length > FILES_MAX) {
@@ -158,12 +173,12 @@ async function listFiles(bucket: string, entries: Entry[], onProgress: (count: n
   return allFiles;
 }
 
-interface FolderProps {
+interface FolderLinkProps {
   bucket: string;
   folder: string;
-  entries: Entry[];
-  seconds: number;
-  keys: Keys;
+  entries: ListingEntry[];
+  lifetimeSeconds: number;
+  credentials: Credentials;
 }
 
 interface FolderLinkState {
@@ -171,12 +186,12 @@ interface FolderLinkState {
   url?: string;
   /** The share page as a download, if the user is not allowed to store it. */
   blobUrl?: string;
-  name: string;
-  files: number;
+  pageName: string;
+  fileCount: number;
   expires: Date;
 }
 
-function FolderLink({ bucket, folder, entries, seconds, keys }: FolderProps) {
+function FolderLink({ bucket, folder, entries, lifetimeSeconds, credentials }: FolderLinkProps) {
   const [link, setLink] = useState<FolderLinkState>();
   const [error, setError] = useState<unknown>();
   const [fileCount, setFileCount] = useState<number>();
@@ -185,26 +200,32 @@ function FolderLink({ bucket, folder, entries, seconds, keys }: FolderProps) {
     setFileCount(0);
     try {
       const fileEntries = await listFiles(bucket, entries, setFileCount);
-      const expires = new Date(Date.now() + seconds * 1000);
+      const expires = new Date(Date.now() + lifetimeSeconds * 1000);
       const files: SharedFile[] = fileEntries.map((entry) => ({
         name: entry.key.slice(folder.length),
         bytes: entry.bytes,
         modified: entry.modified,
-        url: shareLink({ bucket, key: entry.key }, seconds, keys),
+        url: shareLink({ bucket, key: entry.key }, lifetimeSeconds, credentials),
       }));
-      const name = sharePageName(expires);
+      const pageName = sharePageName(expires);
       const html = renderSharePage(baseName(folder).replace(/\/$/, "") || bucket, files, expires);
-      const type = "text/html; charset=utf-8";
-      const summary = { name, files: files.length, expires };
+      const contentType = "text/html; charset=utf-8";
+      const summary = { pageName, fileCount: files.length, expires };
       try {
-        await s3({ method: "PUT", bucket, key: folder + name, headers: { "content-type": type }, body: html });
-        setLink({ ...summary, url: shareLink({ bucket, key: folder + name }, seconds, keys) });
-      } catch (cause) {
-        if (!(cause instanceof ApiError && cause.isDenied)) throw cause;
-        setLink({ ...summary, blobUrl: URL.createObjectURL(new Blob([html], { type })) });
+        await s3({
+          method: "PUT",
+          bucket,
+          key: folder + pageName,
+          headers: { "content-type": contentType },
+          body: html,
+        });
+        setLink({ ...summary, url: shareLink({ bucket, key: folder + pageName }, lifetimeSeconds, credentials) });
+      } catch (putError) {
+        if (!(putError instanceof ApiError && putError.isDenied)) throw putError;
+        setLink({ ...summary, blobUrl: URL.createObjectURL(new Blob([html], { type: contentType })) });
       }
-    } catch (failure) {
-      setError(failure);
+    } catch (linkError) {
+      setError(linkError);
     }
     setFileCount(undefined);
   };
@@ -215,18 +236,18 @@ function FolderLink({ bucket, folder, entries, seconds, keys }: FolderProps) {
         {link.blobUrl && (
           <p>
             You do not have write access here, so download the page of links and send it yourself:{" "}
-            <a class="button primary" href={link.blobUrl} download={link.name}>
+            <a class="button primary" href={link.blobUrl} download={link.pageName}>
               Download page
             </a>
           </p>
         )}
         <LinkNotes
-          date={link.expires}
-          subject={link.files === 1 ? "the listed file" : `the ${formatCount(link.files)} listed files`}
+          expires={link.expires}
+          subject={link.fileCount === 1 ? "the listed file" : `the ${formatCount(link.fileCount)} listed files`}
         />
         {link.url && (
           <p class="muted small">
-            The link opens a page that lists them. The page is stored in the same folder as “{link.name}”. Delete it
+            The link opens a page that lists them. The page is stored in the same folder as “{link.pageName}”. Delete it
             after the link expires.
           </p>
         )}

@@ -1,6 +1,6 @@
 // The sign-in page, for access keys and OpenID Connect providers.
 import { useEffect, useState } from "preact/hooks";
-import { loadSignInInfo, signIn, signInInfo, signInWithToken, signOutReason } from "../lib/session.ts";
+import { loadSignInInfo, signIn, signInInfo, signInWithIdToken, signOutReason } from "../lib/session.ts";
 import { useStore } from "../lib/store.ts";
 import { ErrorNotice, Field, Heading, Loading } from "../ui/components.tsx";
 
@@ -19,15 +19,15 @@ async function finishProviderSignIn(params: URLSearchParams): Promise<void> {
   if (error) throw new Error(error);
   const provider = signInInfo.value?.providers.find(({ name }) => name === params.get("provider"));
   if (!provider) throw new Error("This identity provider is no longer configured on the gateway. Sign in again.");
-  await signInWithToken(params.get("id_token") ?? "", provider.role_arn);
+  await signInWithIdToken(params.get("id_token") ?? "", provider.role_arn);
 }
 
 export function SignIn() {
   const info = useStore(signInInfo);
-  const reason = useStore(signOutReason);
+  const signOutMessage = useStore(signOutReason);
   const [accessKey, setAccessKey] = useState("");
   const [secretKey, setSecretKey] = useState("");
-  const [token, setToken] = useState("");
+  const [sessionToken, setSessionToken] = useState("");
   const [error, setError] = useState<unknown>();
   const [isBusy, setBusy] = useState(Boolean(callbackParams));
 
@@ -51,8 +51,10 @@ export function SignIn() {
 
   const submit = (event: Event) => {
     event.preventDefault();
-    const keys = { accessKey: accessKey.trim(), secretKey: secretKey.trim() };
-    void runSignInStep(() => signIn(token.trim() ? { ...keys, token: token.trim() } : keys));
+    const credentials = { accessKey: accessKey.trim(), secretKey: secretKey.trim() };
+    void runSignInStep(() =>
+      signIn(sessionToken.trim() ? { ...credentials, token: sessionToken.trim() } : credentials),
+    );
   };
   return (
     <main class="standalone">
@@ -61,9 +63,9 @@ export function SignIn() {
         tenfour
       </p>
       <Heading>Sign in</Heading>
-      {reason && (
+      {signOutMessage && (
         <p class="notice" role="status">
-          {reason}
+          {signOutMessage}
         </p>
       )}
       <form onSubmit={submit}>
@@ -89,8 +91,8 @@ export function SignIn() {
           <summary>Temporary credentials</summary>
           <Field
             label="Session token"
-            value={token}
-            onInput={setToken}
+            value={sessionToken}
+            onInput={setSessionToken}
             hint="AWS_SESSION_TOKEN, if your credentials include one."
           />
         </details>

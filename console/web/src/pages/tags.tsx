@@ -1,6 +1,6 @@
 // The tag editor for buckets and objects.
 import { useState } from "preact/hooks";
-import { DetailList, ErrorNotice, Pending, Section, showToast } from "../ui/components.tsx";
+import { DetailList, ErrorNotice, LoadStatus, Section, showToast } from "../ui/components.tsx";
 import { useAction, useLoad } from "../ui/load.ts";
 
 type Tag = [string, string];
@@ -11,25 +11,25 @@ interface TagsProps {
   load: () => Promise<Tag[]>;
   /** Undefined if the user may not change the tags. */
   save: ((tags: Tag[]) => Promise<void>) | undefined;
-  limit: number;
+  maxTags: number;
 }
 
-export function Tags({ cacheKey, load, save, limit }: TagsProps) {
-  const saved = useLoad(load, ["tags", cacheKey]);
-  const [edited, setEdited] = useState<Tag[]>();
-  const [error, run] = useAction(() => {
-    setEdited(undefined);
-    saved.reload();
+export function Tags({ cacheKey, load, save, maxTags }: TagsProps) {
+  const storedTags = useLoad(load, ["tags", cacheKey]);
+  const [draftTags, setDraftTags] = useState<Tag[]>();
+  const [error, runAction] = useAction(() => {
+    setDraftTags(undefined);
+    storedTags.reload();
     showToast("Tags saved.");
   });
-  const tags = edited ?? saved.value;
+  const tags = draftTags ?? storedTags.value;
   const submit = (event: Event) => {
     event.preventDefault();
-    if (save && tags) void run(() => save(tags.filter(([name]) => name)));
+    if (save && tags) void runAction(() => save(tags.filter(([name]) => name)));
   };
   return (
     <Section title="Tags">
-      <Pending load={saved} />
+      <LoadStatus load={storedTags} />
       {tags &&
         !save &&
         (tags.length ? (
@@ -39,9 +39,9 @@ export function Tags({ cacheKey, load, save, limit }: TagsProps) {
         ))}
       {tags && save && (
         <form onSubmit={submit}>
-          <TagRows tags={tags} limit={limit} onChange={setEdited} />
+          <TagRows tags={tags} maxTags={maxTags} onChange={setDraftTags} />
           <ErrorNotice error={error} />
-          {edited && (
+          {draftTags && (
             <>
               <p class="muted small">Tags can contain letters, digits, spaces and + - = . _ : / @</p>
               <button type="submit" class="primary">
@@ -55,7 +55,15 @@ export function Tags({ cacheKey, load, save, limit }: TagsProps) {
   );
 }
 
-export function TagRows({ tags, limit, onChange }: { tags: Tag[]; limit: number; onChange: (tags: Tag[]) => void }) {
+export function TagRows({
+  tags,
+  maxTags,
+  onChange,
+}: {
+  tags: Tag[];
+  maxTags: number;
+  onChange: (tags: Tag[]) => void;
+}) {
   return (
     <div class="tags">
       {tags.map(([name, value], index) => (
@@ -77,7 +85,7 @@ export function TagRows({ tags, limit, onChange }: { tags: Tag[]; limit: number;
           </button>
         </div>
       ))}
-      {tags.length < limit && (
+      {tags.length < maxTags && (
         <button type="button" onClick={() => onChange([...tags, ["", ""]])}>
           Add tag
         </button>

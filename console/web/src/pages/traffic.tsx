@@ -4,7 +4,7 @@ import { getHistory, getTraffic, type HistoryPoint, type Traffic } from "../lib/
 import { formatBytes, formatLatency, formatRate } from "../lib/format.ts";
 import { requestRates } from "../lib/rates.ts";
 import { Chart } from "../ui/chart.tsx";
-import { Pending, Section, Select } from "../ui/components.tsx";
+import { LoadStatus, Section, Select } from "../ui/components.tsx";
 import { useLoad } from "../ui/load.ts";
 import { Table } from "../ui/table.tsx";
 
@@ -16,8 +16,12 @@ const SPAN_MIN_MS = 120_000;
 const SHOWN_OPERATIONS_MAX = 12;
 
 export function TrafficSection() {
-  const [seconds, setSeconds] = useState("900");
-  const history = useLoad((signal) => getHistory(Number(seconds), signal), ["history", seconds], POLL_INTERVAL_MS);
+  const [periodSeconds, setPeriodSeconds] = useState("900");
+  const history = useLoad(
+    (signal) => getHistory(Number(periodSeconds), signal),
+    ["history", periodSeconds],
+    POLL_INTERVAL_MS,
+  );
   const lastSample = useRef<Traffic>(undefined);
   const loadRates = async (signal: AbortSignal) => {
     const [before, after] = [lastSample.current, await getTraffic(signal)];
@@ -32,9 +36,9 @@ export function TrafficSection() {
           S3 requests to this gateway{traffic && ` (${traffic.gateway})`}, since it started. Capacity is that of the
           whole cluster.
         </p>
-        <Select label="Period" value={seconds} options={Object.entries(PERIODS)} onChange={setSeconds} />
+        <Select label="Period" value={periodSeconds} options={Object.entries(PERIODS)} onChange={setPeriodSeconds} />
       </div>
-      <Pending load={history} />
+      <LoadStatus load={history} />
       {history.value && <Charts points={history.value} />}
       <Table
         rows={traffic?.rates.slice(0, SHOWN_OPERATIONS_MAX) ?? []}
@@ -54,7 +58,7 @@ export function TrafficSection() {
 function Charts({ points }: { points: HistoryPoint[] }) {
   const [first, last] = [points[0], points.at(-1)];
   if (!first || !last) return <p class="empty">The gateway is collecting its first samples.</p>;
-  const common = { points, startMs: Math.min(first.time_ms, last.time_ms - SPAN_MIN_MS), endMs: last.time_ms };
+  const sharedProps = { points, startMs: Math.min(first.time_ms, last.time_ms - SPAN_MIN_MS), endMs: last.time_ms };
   const series = (labels: Partial<Record<keyof HistoryPoint, string>>) =>
     Object.entries(labels).map(([field, label]) => ({
       label,
@@ -63,7 +67,7 @@ function Charts({ points }: { points: HistoryPoint[] }) {
   return (
     <div class="charts">
       <Chart
-        {...common}
+        {...sharedProps}
         title="Throughput"
         series={series({ bytes_in: "Received", bytes_out: "Sent" })}
         format={(bytes) => `${formatBytes(bytes)}/s`}
@@ -71,21 +75,21 @@ function Charts({ points }: { points: HistoryPoint[] }) {
         isBinary
       />
       <Chart
-        {...common}
+        {...sharedProps}
         title="Requests"
         series={series({ requests: "All", client_errors: "4xx", server_errors: "5xx" })}
         format={(rate) => `${formatRate(rate)}/s`}
         minRange={2}
       />
       <Chart
-        {...common}
+        {...sharedProps}
         title="Latency"
         series={series({ p50: "p50", p99: "p99" })}
         format={formatLatency}
         minRange={0.002}
       />
       <Chart
-        {...common}
+        {...sharedProps}
         title="Capacity"
         series={series({ used_bytes: "Used, with parity", capacity_bytes: "Total" })}
         format={formatBytes}

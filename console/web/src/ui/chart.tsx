@@ -47,20 +47,20 @@ export function Chart<Point extends { time_ms: number }>(props: ChartProps<Point
   const values = series.flatMap(({ value }) => points.map((point) => value(point) ?? 0));
   const ticks = valueTicks(Math.max(minRange, ...values), isBinary);
   const [plotWidth, plotBottom] = [width - MARGIN.left - MARGIN.right, HEIGHT - MARGIN.bottom];
-  const x = (timeMs: number) => MARGIN.left + ((timeMs - startMs) / (endMs - startMs)) * plotWidth;
-  const y = (value: number) => plotBottom - (value / (ticks.at(-1) ?? 1)) * (plotBottom - MARGIN.top);
+  const timeToX = (timeMs: number) => MARGIN.left + ((timeMs - startMs) / (endMs - startMs)) * plotWidth;
+  const valueToY = (value: number) => plotBottom - (value / (ticks.at(-1) ?? 1)) * (plotBottom - MARGIN.top);
   const distanceMs = (point: Point) => Math.abs(point.time_ms - (pointerMs ?? endMs));
-  const focused = points.reduce<Point | undefined>(
-    (best, point) => (best && distanceMs(best) < distanceMs(point) ? best : point),
+  const focusedPoint = points.reduce<Point | undefined>(
+    (nearest, point) => (nearest && distanceMs(nearest) < distanceMs(point) ? nearest : point),
     undefined,
   );
   // Start each unbroken segment with a zero-length line, so that a single value between two gaps shows as a dot.
-  const path = (value: (point: Point) => number | null) =>
+  const linePath = (value: (point: Point) => number | null) =>
     points
       .map((point, index) => {
         const [current, previous] = [value(point), points[index - 1]];
         if (current === null) return "";
-        const position = `${x(point.time_ms).toFixed(1)} ${y(current).toFixed(1)}`;
+        const position = `${timeToX(point.time_ms).toFixed(1)} ${valueToY(current).toFixed(1)}`;
         return previous && value(previous) !== null ? `L${position}` : `M${position}h0`;
       })
       .join("");
@@ -69,12 +69,12 @@ export function Chart<Point extends { time_ms: number }>(props: ChartProps<Point
     setPointerMs(startMs + (offset / plotWidth) * (endMs - startMs));
   };
   const zoneOffsetMs = -new Date(endMs).getTimezoneOffset() * 60_000;
-  const isPointing = focused && pointerMs !== undefined;
+  const isPointing = focusedPoint && pointerMs !== undefined;
   return (
     <figure class="chart" ref={ref}>
       <figcaption>
         <strong>{title}</strong>
-        {isPointing && <span class="muted small">{formatTimestamp(new Date(focused.time_ms))}</span>}
+        {isPointing && <span class="muted small">{formatTimestamp(new Date(focusedPoint.time_ms))}</span>}
       </figcaption>
       <svg
         height={HEIGHT}
@@ -86,7 +86,7 @@ export function Chart<Point extends { time_ms: number }>(props: ChartProps<Point
         {plotWidth > 0 && (
           <>
             {ticks.map((tick) => (
-              <g key={tick} class="value-tick" transform={`translate(${MARGIN.left} ${y(tick)})`}>
+              <g key={tick} class="value-tick" transform={`translate(${MARGIN.left} ${valueToY(tick)})`}>
                 <line x2={plotWidth} />
                 <text x={-8} dy="0.32em">
                   {tick ? format(tick) : "0"}
@@ -94,23 +94,29 @@ export function Chart<Point extends { time_ms: number }>(props: ChartProps<Point
               </g>
             ))}
             {timeTicks(startMs, endMs, Math.max(5, plotWidth / TIME_LABEL_WIDTH), zoneOffsetMs).map((tick) => (
-              <g key={tick} class="time-tick" transform={`translate(${x(tick)} ${plotBottom})`}>
+              <g key={tick} class="time-tick" transform={`translate(${timeToX(tick)} ${plotBottom})`}>
                 <line y2={4} />
                 <text y={18}>{formatTick(tick, endMs - startMs)}</text>
               </g>
             ))}
             {series
-              .map(({ label, value }, index) => <path key={label} class={`series-${index}`} d={path(value)} />)
+              .map(({ label, value }, index) => <path key={label} class={`series-${index}`} d={linePath(value)} />)
               .reverse()}
             {isPointing && (
-              <line class="cursor" x1={x(focused.time_ms)} x2={x(focused.time_ms)} y1={MARGIN.top} y2={plotBottom} />
+              <line
+                class="cursor"
+                x1={timeToX(focusedPoint.time_ms)}
+                x2={timeToX(focusedPoint.time_ms)}
+                y1={MARGIN.top}
+                y2={plotBottom}
+              />
             )}
           </>
         )}
       </svg>
       <ul class="legend">
         {series.map(({ label, value }, index) => {
-          const current = focused ? value(focused) : null;
+          const current = focusedPoint ? value(focusedPoint) : null;
           return (
             <li key={label} class={`series-${index}`}>
               {label} <strong>{current === null ? "–" : format(current)}</strong>

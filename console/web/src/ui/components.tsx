@@ -3,19 +3,19 @@ import type { ComponentChildren } from "preact";
 import { useEffect, useId, useRef } from "preact/hooks";
 import { errorMessage } from "../lib/errors.ts";
 import { Store, useStore } from "../lib/store.ts";
-import type { Loaded, Paging } from "./load.ts";
+import type { LoadState, Paging } from "./load.ts";
 
 type Children = { children?: ComponentChildren };
 
 /** The current confirmation message, which is also announced to screen readers. */
-const toast = new Store<{ text: string; number: number } | undefined>(undefined);
-let toastCount = 0;
+const toast = new Store<{ text: string; id: number } | undefined>(undefined);
+let lastToastId = 0;
 
 export function showToast(text: string): void {
-  const number = ++toastCount;
-  toast.value = { text, number };
+  const id = ++lastToastId;
+  toast.value = { text, id };
   setTimeout(() => {
-    if (toast.value?.number === number) toast.value = undefined;
+    if (toast.value?.id === id) toast.value = undefined;
   }, 8000);
 }
 
@@ -23,7 +23,7 @@ export function Toast() {
   const current = useStore(toast);
   return (
     <div class="toast" role="status">
-      {current && <p key={current.number}>{current.text}</p>}
+      {current && <p key={current.id}>{current.text}</p>}
     </div>
   );
 }
@@ -63,11 +63,11 @@ export function Loading({ label = "Loading" }: { label?: string }) {
   );
 }
 
-type Kind = "ok" | "warning" | "critical" | "plain";
-const ICONS: Record<Kind, string> = { ok: "✓", warning: "!", critical: "✕", plain: "·" };
+type StatusKind = "ok" | "warning" | "critical" | "plain";
+const ICONS: Record<StatusKind, string> = { ok: "✓", warning: "!", critical: "✕", plain: "·" };
 
 /** An icon and a label, so that the status does not depend on colour alone. */
-export function Status({ kind, children }: Children & { kind: Kind }) {
+export function Status({ kind, children }: Children & { kind: StatusKind }) {
   return (
     <span class={`state ${kind}`}>
       <span class="icon" aria-hidden="true">
@@ -105,37 +105,43 @@ interface FieldProps {
   /** If set, renders a textarea with this many rows. */
   rows?: number;
   pattern?: string;
-  list?: string[];
+  suggestions?: string[];
 }
 
-export function Field({ label, value, onInput, hint, rows, list, autofocus, ...rest }: FieldProps) {
+export function Field({ label, value, onInput, hint, rows, suggestions, autofocus, ...rest }: FieldProps) {
   const id = useId();
   const ref = useRef<HTMLInputElement>(null);
   useEffect(() => {
     if (autofocus) ref.current?.focus();
   }, [autofocus]);
   // Untyped, because Preact's attribute types depend on the input's `type`, which varies here.
-  const common: Record<string, unknown> = { id, value, autocapitalize: "off", autocorrect: "off", spellcheck: false };
-  if (autofocus) common["data-autofocus"] = true;
-  if (hint) common["aria-describedby"] = `${id}-hint`;
-  if (list?.length) common.list = `${id}-list`;
-  Object.assign(common, rest);
+  const inputProps: Record<string, unknown> = {
+    id,
+    value,
+    autocapitalize: "off",
+    autocorrect: "off",
+    spellcheck: false,
+  };
+  if (autofocus) inputProps["data-autofocus"] = true;
+  if (hint) inputProps["aria-describedby"] = `${id}-hint`;
+  if (suggestions?.length) inputProps.list = `${id}-list`;
+  Object.assign(inputProps, rest);
   return (
     <div class="field">
       <label for={id}>{label}</label>
       {rows ? (
-        <textarea rows={rows} onInput={(event) => onInput(event.currentTarget.value)} {...common} />
+        <textarea rows={rows} onInput={(event) => onInput(event.currentTarget.value)} {...inputProps} />
       ) : (
-        <input ref={ref} onInput={(event) => onInput(event.currentTarget.value)} {...common} />
+        <input ref={ref} onInput={(event) => onInput(event.currentTarget.value)} {...inputProps} />
       )}
       {hint && (
         <p class="hint" id={`${id}-hint`}>
           {hint}
         </p>
       )}
-      {list && list.length > 0 && (
+      {suggestions && suggestions.length > 0 && (
         <datalist id={`${id}-list`}>
-          {list.map((option) => (
+          {suggestions.map((option) => (
             <option key={option} value={option} />
           ))}
         </datalist>
@@ -238,7 +244,7 @@ export function DetailList({ items }: { items: [string, ComponentChildren][] }) 
 }
 
 /** Shows the error of a failed load, or a loading message until the data arrives. */
-export function Pending({ load }: { load: Loaded<unknown> }) {
+export function LoadStatus({ load }: { load: LoadState<unknown> }) {
   if (load.error) return <ErrorNotice error={load.error} retry={load.reload} />;
   return load.value === undefined ? <Loading /> : null;
 }
@@ -269,14 +275,15 @@ export function Select({ label, value, options, onChange }: SelectProps) {
 
 export function Pager({ pages, subject }: { pages: Paging<unknown>; subject: string }) {
   if (!pages.next && !pages.previous) return null;
-  const first = pages.offset + 1;
+  const firstItemNumber = pages.offset + 1;
   return (
     <nav class="pager" aria-label={`Pages of ${subject}`}>
       <button type="button" onClick={pages.previous} disabled={!pages.previous}>
         Previous
       </button>
       <span>
-        {first.toLocaleString("en-US")} to {(first + pages.items.length - 1).toLocaleString("en-US")}
+        {firstItemNumber.toLocaleString("en-US")} to{" "}
+        {(firstItemNumber + pages.items.length - 1).toLocaleString("en-US")}
       </span>
       <button type="button" onClick={pages.next} disabled={!pages.next}>
         Next
@@ -296,12 +303,12 @@ export function CopyField({ label, text, rows }: { label: string; text: string; 
     );
     showToast(isCopied || document.execCommand("copy") ? "Copied." : "Press Ctrl+C to copy the selected text.");
   };
-  const common = { id, ref, readOnly: true, value: text };
+  const inputProps = { id, ref, readOnly: true, value: text };
   return (
     <div class="field">
       <label for={id}>{label}</label>
       <div class="copy-field">
-        {rows ? <textarea rows={rows} {...common} /> : <input {...common} />}
+        {rows ? <textarea rows={rows} {...inputProps} /> : <input {...inputProps} />}
         <button type="button" onClick={copy}>
           Copy
         </button>

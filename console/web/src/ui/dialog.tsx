@@ -87,8 +87,8 @@ export function ConfirmDialog({
     setBusy(false);
   };
   const setOverride = (isChecked: boolean) => {
-    const { [requiredOverride ?? ""]: _, ...others } = overrides;
-    setOverrides(isChecked && requiredOverride ? { ...others, [requiredOverride]: true } : others);
+    const { [requiredOverride ?? ""]: _, ...otherOverrides } = overrides;
+    setOverrides(isChecked && requiredOverride ? { ...otherOverrides, [requiredOverride]: true } : otherOverrides);
   };
   const needsOverride = Boolean(requiredOverride && !overrides[requiredOverride]);
   return (

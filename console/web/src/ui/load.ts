@@ -1,10 +1,10 @@
 // Hooks that load data from the gateway: once, periodically or page by page.
 import { type Inputs, useCallback, useEffect, useMemo, useRef, useState } from "preact/hooks";
 import { getPermissions, type PermissionScope } from "../lib/admin.ts";
-import { KEYS_MAX, listAll, PAGE_SIZE, type Page } from "../lib/s3.ts";
+import { KEYS_PER_REQUEST_MAX, listUpTo, PAGE_SIZE, type Page } from "../lib/s3.ts";
 import { type Sort, sortRows } from "../lib/sort.ts";
 
-export interface Loaded<T> {
+export interface LoadState<T> {
   /** The latest result. Kept while a reload is in flight. */
   value: T | undefined;
   error: unknown;
@@ -13,13 +13,13 @@ export interface Loaded<T> {
 }
 
 /** Loads whenever an input changes. If `intervalMs` is set, also polls at that interval while the tab is visible. */
-export function useLoad<T>(load: (signal: AbortSignal) => Promise<T>, inputs: Inputs, intervalMs = 0): Loaded<T> {
-  const [state, setState] = useState<{ key: string; value?: T; error?: unknown; isLoading: boolean }>({
-    key: "",
+export function useLoad<T>(load: (signal: AbortSignal) => Promise<T>, inputs: Inputs, intervalMs = 0): LoadState<T> {
+  const [state, setState] = useState<{ inputsKey: string; value?: T; error?: unknown; isLoading: boolean }>({
+    inputsKey: "",
     isLoading: true,
   });
   const [reloadCount, setReloadCount] = useState(0);
-  const key = JSON.stringify(inputs);
+  const inputsKey = JSON.stringify(inputs);
   useEffect(() => {
     const controller = new AbortController();
     let timer: ReturnType<typeof setTimeout> | undefined;
@@ -27,12 +27,14 @@ export function useLoad<T>(load: (signal: AbortSignal) => Promise<T>, inputs: In
       timer = undefined;
       // In a hidden tab, skip only polls. A one-time load must run, because nothing would retry it.
       if (!document.hidden || !intervalMs) {
-        setState((previous) => (previous.key === key ? { ...previous, isLoading: true } : { key, isLoading: true }));
+        setState((previous) =>
+          previous.inputsKey === inputsKey ? { ...previous, isLoading: true } : { inputsKey, isLoading: true },
+        );
         try {
           const value = await load(controller.signal);
-          if (!controller.signal.aborted) setState({ key, value, isLoading: false });
+          if (!controller.signal.aborted) setState({ inputsKey, value, isLoading: false });
         } catch (error) {
-          if (!controller.signal.aborted) setState((previous) => ({ ...previous, key, error, isLoading: false }));
+          if (!controller.signal.aborted) setState((previous) => ({ ...previous, inputsKey, error, isLoading: false }));
         }
       }
       if (intervalMs && !controller.signal.aborted) timer = setTimeout(poll, intervalMs);
@@ -50,9 +52,9 @@ export function useLoad<T>(load: (signal: AbortSignal) => Promise<T>, inputs: In
       clearTimeout(timer);
       document.removeEventListener("visibilitychange", onVisible);
     };
-  }, [key, reloadCount, intervalMs]);
+  }, [inputsKey, reloadCount, intervalMs]);
   const reload = useCallback(() => setReloadCount((count) => count + 1), []);
-  const isCurrent = state.key === key;
+  const isCurrent = state.inputsKey === inputsKey;
   return {
     value: isCurrent ? state.value : undefined,
     error: isCurrent ? state.error : undefined,
@@ -69,38 +71,41 @@ export interface Paging<T> {
   previous?: (() => void) | undefined;
 }
 
-export type Pages<T> = Loaded<Page<T>> & Paging<T>;
+export type Pages<T> = LoadState<Page<T>> & Paging<T>;
 
 /** A paginated listing. Returns to the first page when an input changes. */
 export function usePages<T>(load: (token: string | undefined) => Promise<Page<T>>, inputs: Inputs): Pages<T> {
-  const key = JSON.stringify(inputs);
+  const inputsKey = JSON.stringify(inputs);
   const firstPage = { token: undefined as string | undefined, offset: 0 };
-  const [position, setPosition] = useState({ key, visited: [firstPage] });
-  const visited = position.key === key ? position.visited : [firstPage];
+  const [position, setPosition] = useState({ key: inputsKey, visited: [firstPage] });
+  const visited = position.key === inputsKey ? position.visited : [firstPage];
   const { token, offset } = visited.at(-1) ?? firstPage;
-  const loaded = useLoad(() => load(token), [key, token]);
+  const loaded = useLoad(() => load(token), [inputsKey, token]);
   const { items, next } = loaded.value ?? { items: [] };
   return {
     ...loaded,
     items,
     offset,
     next: next
-      ? () => setPosition({ key, visited: [...visited, { token: next, offset: offset + items.length }] })
+      ? () => setPosition({ key: inputsKey, visited: [...visited, { token: next, offset: offset + items.length }] })
       : undefined,
-    previous: visited.length > 1 ? () => setPosition({ key, visited: visited.slice(0, -1) }) : undefined,
+    previous: visited.length > 1 ? () => setPosition({ key: inputsKey, visited: visited.slice(0, -1) }) : undefined,
   };
 }
 
 /** Pages through a list that is in memory. Returns to the first page when an input changes. */
-export function useLocalPages<T>(all: T[], size: number, inputs: Inputs): Paging<T> {
-  const key = JSON.stringify(inputs);
-  const [position, setPosition] = useState({ key, offset: 0 });
-  const offset = position.key === key && position.offset < all.length ? position.offset : 0;
+export function useLocalPages<T>(allItems: T[], pageSize: number, inputs: Inputs): Paging<T> {
+  const inputsKey = JSON.stringify(inputs);
+  const [position, setPosition] = useState({ key: inputsKey, offset: 0 });
+  const offset = position.key === inputsKey && position.offset < allItems.length ? position.offset : 0;
   return {
-    items: useMemo(() => all.slice(offset, offset + size), [all, offset, size]),
+    items: useMemo(() => allItems.slice(offset, offset + pageSize), [allItems, offset, pageSize]),
     offset,
-    next: offset + size < all.length ? () => setPosition({ key, offset: offset + size }) : undefined,
-    previous: offset > 0 ? () => setPosition({ key, offset: offset - size }) : undefined,
+    next:
+      offset + pageSize < allItems.length
+        ? () => setPosition({ key: inputsKey, offset: offset + pageSize })
+        : undefined,
+    previous: offset > 0 ? () => setPosition({ key: inputsKey, offset: offset - pageSize }) : undefined,
   };
 }
 
@@ -119,7 +124,8 @@ export function useSortedPages<T>(
 ): Pages<T> & { isPartial: boolean } {
   const isServerOrder = sort.column === "name" && !sort.isDescending;
   const pages = usePages(
-    (token) => (isServerOrder ? load(token, PAGE_SIZE) : listAll((next) => load(next, KEYS_MAX), SORTED_ITEMS_MAX)),
+    (token) =>
+      isServerOrder ? load(token, PAGE_SIZE) : listUpTo((next) => load(next, KEYS_PER_REQUEST_MAX), SORTED_ITEMS_MAX),
     [inputs, isServerOrder],
   );
   const sorted = useMemo(() => (isServerOrder ? [] : sortRows(pages.items, sort, sortValue)), [pages.value, sort]);
@@ -130,7 +136,7 @@ export function useSortedPages<T>(
 }
 
 /** Whether the user may perform an action. */
-export type Can = (action: string) => boolean;
+export type PermissionCheck = (action: string) => boolean;
 
 /**
  * What the user may do in a bucket, or with a user, group or role. `can` returns false until the permissions have
@@ -138,18 +144,18 @@ export type Can = (action: string) => boolean;
  */
 export function usePermissions(scope: PermissionScope) {
   const loaded = useLoad(() => getPermissions(scope), ["permissions", scope]);
-  const can: Can = (action) => loaded.value?.actions.includes(action) ?? false;
+  const can: PermissionCheck = (action) => loaded.value?.actions.includes(action) ?? false;
   return { ...loaded, can };
 }
 
 /** Returns the last error, for display, and a function that runs a change and calls `onDone` if it succeeds. */
 export function useAction(onDone: () => void): [unknown, (change: () => Promise<unknown>) => Promise<void>] {
   const [error, setError] = useState<unknown>();
-  const run = async (change: () => Promise<unknown>) => {
+  const runAction = async (change: () => Promise<unknown>) => {
     setError(undefined);
     await change().then(onDone, setError);
   };
-  return [error, run];
+  return [error, runAction];
 }
 
 /** Returns the value once it has been stable for `ms`, so that typing does not send a request per keystroke. */

@@ -34,16 +34,20 @@ export function actionsColumn<Row>(cell: Column<Row>["cell"]): Column<Row> {
 export function Table<Row>({ columns, rows, rowKey, isSelected, sort, onSort, isPartial }: TableProps<Row>) {
   if (!rows.length) return null;
   const shownColumns = columns.filter((column) => column !== false);
-  const nameColumn = shownColumns.find((column) => column.class !== "select");
+  const rowHeaderColumn = shownColumns.find((column) => column.class !== "select");
   const headerCell = ({ label, header, sortBy, class: className }: Column<Row>) => {
     const isSorted = sortBy !== undefined && sort?.column === sortBy;
     // The first click sorts names in ascending order, and sizes and dates in descending order.
-    const isDescending = isSorted ? !sort.isDescending : sortBy !== "name";
+    const isNextSortDescending = isSorted ? !sort.isDescending : sortBy !== "name";
     const order = isSorted ? (sort.isDescending ? "descending" : "ascending") : undefined;
     return (
       <th key={label} scope="col" class={className} aria-sort={order}>
         {sortBy && onSort ? (
-          <button type="button" class="sort" onClick={() => onSort({ column: sortBy, isDescending })}>
+          <button
+            type="button"
+            class="sort"
+            onClick={() => onSort({ column: sortBy, isDescending: isNextSortDescending })}
+          >
             {label}
           </button>
         ) : (
@@ -68,7 +72,7 @@ export function Table<Row>({ columns, rows, rowKey, isSelected, sort, onSort, is
             {rows.map((row, index) => (
               <tr key={rowKey(row, index)} class={isSelected?.(row) ? "is-selected" : undefined}>
                 {shownColumns.map((column) =>
-                  column === nameColumn ? (
+                  column === rowHeaderColumn ? (
                     <th key={column.label} scope="row" class={column.class}>
                       {column.cell(row)}
                     </th>

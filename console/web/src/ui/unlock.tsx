@@ -1,17 +1,17 @@
 // Asks for the secret key, which the console no longer has after a page reload.
 import type { ComponentChildren } from "preact";
 import { useState } from "preact/hooks";
-import { session, unlock } from "../lib/session.ts";
+import { reauthenticate, session } from "../lib/session.ts";
 import { ErrorNotice, Field } from "./components.tsx";
 
-export function Unlock({ reason, onDone }: { reason: ComponentChildren; onDone: () => void }) {
-  const [secret, setSecret] = useState("");
+export function SecretKeyPrompt({ reason, onDone }: { reason: ComponentChildren; onDone: () => void }) {
+  const [secretKey, setSecretKey] = useState("");
   const [error, setError] = useState<unknown>();
   const submit = async (event: Event) => {
     event.preventDefault();
     event.stopPropagation();
     setError(undefined);
-    await unlock(secret).then(onDone, setError);
+    await reauthenticate(secretKey).then(onDone, setError);
   };
   return (
     <form class="unlock" onSubmit={submit}>
@@ -20,8 +20,8 @@ export function Unlock({ reason, onDone }: { reason: ComponentChildren; onDone: 
         label={`Secret key for ${session.value?.accessKey ?? ""}`}
         type="password"
         autocomplete="current-password"
-        value={secret}
-        onInput={setSecret}
+        value={secretKey}
+        onInput={setSecretKey}
         required
       />
       <ErrorNotice error={error} />

@@ -15,8 +15,8 @@ const ACTIONS = [
 /** Whether the action's resource is the bucket rather than an object. */
 const isBucketAction = (action: string): boolean => /Bucket/.test(action);
 
-export function AccessCheck({ bucket, me }: { bucket: string; me: Whoami }) {
-  const [user, setUser] = useState(me.root ? "" : me.user);
+export function AccessCheck({ bucket, currentUser }: { bucket: string; currentUser: Whoami }) {
+  const [user, setUser] = useState(currentUser.root ? "" : currentUser.user);
   const [action, setAction] = useState("s3:GetObject");
   const [key, setKey] = useState("");
   const [decision, setDecision] = useState<AccessDecision>();
@@ -33,7 +33,7 @@ export function AccessCheck({ bucket, me }: { bucket: string; me: Whoami }) {
       <h2 id="explain">Check access</h2>
       <form class="toolbar" onSubmit={submit}>
         <Field label="User or access key" value={user} onInput={setUser} required />
-        <Field label="Action" value={action} onInput={setAction} list={ACTIONS} required />
+        <Field label="Action" value={action} onInput={setAction} suggestions={ACTIONS} required />
         {!isBucketAction(action) && <Field label="Key" value={key} onInput={setKey} placeholder="any" />}
         <button type="submit">Explain</button>
       </form>

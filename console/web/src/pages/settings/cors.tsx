@@ -1,5 +1,5 @@
 // A bucket's CORS rules.
-import { CORS, type CorsRule } from "../../lib/rules.ts";
+import { CORS_FORMAT, type CorsRule } from "../../lib/rules.ts";
 import { CheckboxGroup, Field, Section } from "../../ui/components.tsx";
 import type { SettingProps } from "./props.ts";
 import { type RuleFormProps, RuleList } from "./rule-list.tsx";
@@ -20,12 +20,12 @@ export function Cors({ bucket, can }: SettingProps) {
       <p>Rules let web pages on other sites send requests to this bucket. The requests still need permission.</p>
       <RuleList
         bucket={bucket}
-        format={CORS}
+        format={CORS_FORMAT}
         canEdit={can("s3:PutBucketCORS")}
         emptyText="No CORS rules. Browsers block scripts on other sites from using this bucket."
         newRule={NEW_RULE}
         isComplete={(rule) => rule.origins.some((origin) => origin.trim()) && rule.methods.length > 0}
-        form={(props) => <RuleForm {...props} />}
+        renderForm={(props) => <RuleForm {...props} />}
         columns={[
           {
             label: "Origins",
@@ -42,16 +42,16 @@ export function Cors({ bucket, can }: SettingProps) {
 }
 
 function RuleForm({ rule, update }: RuleFormProps<CorsRule>) {
-  const bindLines = (key: "origins" | "allowedHeaders" | "exposedHeaders") => ({
+  const multilineFieldProps = (field: "origins" | "allowedHeaders" | "exposedHeaders") => ({
     rows: 3,
-    value: rule[key].join("\n"),
-    onInput: (text: string) => update({ [key]: text.split("\n") }),
+    value: rule[field].join("\n"),
+    onInput: (text: string) => update({ [field]: text.split("\n") }),
   });
   return (
     <>
       <Field
         label="Allowed origins"
-        {...bindLines("origins")}
+        {...multilineFieldProps("origins")}
         hint="One per line, such as https://app.example.com, or * for all."
         autofocus
       />
@@ -62,10 +62,14 @@ function RuleForm({ rule, update }: RuleFormProps<CorsRule>) {
         onChange={(methods) => update({ methods })}
       />
       <div class="field-grid">
-        <Field label="Allowed request headers" {...bindLines("allowedHeaders")} hint="One per line, or * for all." />
+        <Field
+          label="Allowed request headers"
+          {...multilineFieldProps("allowedHeaders")}
+          hint="One per line, or * for all."
+        />
         <Field
           label="Exposed response headers"
-          {...bindLines("exposedHeaders")}
+          {...multilineFieldProps("exposedHeaders")}
           hint="One per line. Multipart uploads need ETag."
         />
         <Field label="Name" value={rule.id} onInput={(id) => update({ id })} placeholder="optional" />

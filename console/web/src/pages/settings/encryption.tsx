@@ -2,7 +2,7 @@
 import { useState } from "preact/hooks";
 import { getCluster, type Whoami } from "../../lib/admin.ts";
 import { type Encryption, getEncryption, setEncryption } from "../../lib/settings.ts";
-import { Checkbox, DetailList, Field, Pending, Section, Select, showToast } from "../../ui/components.tsx";
+import { Checkbox, DetailList, Field, LoadStatus, Section, Select, showToast } from "../../ui/components.tsx";
 import { ConfirmDialog } from "../../ui/dialog.tsx";
 import { useLoad } from "../../ui/load.ts";
 import { isAllowed } from "../props.ts";
@@ -14,8 +14,8 @@ const ALGORITHMS: Record<string, string> = {
   "aws:kms": "SSE-KMS, with a named key",
 };
 
-export function EncryptionSettings({ bucket, me, can }: SettingProps) {
-  const saved = useLoad(() => getEncryption(bucket), ["encryption", bucket]);
+export function EncryptionSettings({ bucket, currentUser, can }: SettingProps) {
+  const encryptionLoad = useLoad(() => getEncryption(bucket), ["encryption", bucket]);
   const [isEditing, setEditing] = useState(false);
   const save = async (encryption: Encryption) => {
     await setEncryption(bucket, encryption);
@@ -25,54 +25,61 @@ export function EncryptionSettings({ bucket, me, can }: SettingProps) {
         ? "Default removed. SSE-S3 still applies, because this cluster encrypts every object."
         : "Default encryption saved.",
     );
-    saved.reload();
+    encryptionLoad.reload();
   };
-  const { value } = saved;
-  const isKms = value?.algorithm === "aws:kms";
+  const { value: storedEncryption } = encryptionLoad;
+  const isKms = storedEncryption?.algorithm === "aws:kms";
   return (
     <Section title="Default encryption">
       <p>
         Applies to new objects whose upload names no encryption. To encrypt existing objects, an operator runs{" "}
         <code>tenfour admin encrypt --bucket {bucket}</code>.
       </p>
-      <Pending load={saved} />
-      {value && (
+      <LoadStatus load={encryptionLoad} />
+      {storedEncryption && (
         <div class="panel">
           <DetailList
             items={[
-              ["Encryption", ALGORITHMS[value.algorithm] ?? value.algorithm],
-              ["Key", isKms && (value.keyId || "default")],
-              ["Bucket key", isKms && (value.usesBucketKey ? "Enabled" : "Disabled")],
-              ["SSE-C uploads", value.blocksCustomerKeys ? "Rejected" : "Allowed"],
+              ["Encryption", ALGORITHMS[storedEncryption.algorithm] ?? storedEncryption.algorithm],
+              ["Key", isKms && (storedEncryption.keyId || "default")],
+              ["Bucket key", isKms && (storedEncryption.usesBucketKey ? "Enabled" : "Disabled")],
+              ["SSE-C uploads", storedEncryption.blocksCustomerKeys ? "Rejected" : "Allowed"],
             ]}
           />
         </div>
       )}
-      {value && can("s3:PutEncryptionConfiguration") && (
+      {storedEncryption && can("s3:PutEncryptionConfiguration") && (
         <button type="button" onClick={() => setEditing(true)}>
           Change encryption
         </button>
       )}
-      {value && isEditing && <EncryptionDialog me={me} saved={value} onSave={save} onClose={() => setEditing(false)} />}
+      {storedEncryption && isEditing && (
+        <EncryptionDialog
+          currentUser={currentUser}
+          storedEncryption={storedEncryption}
+          onSave={save}
+          onClose={() => setEditing(false)}
+        />
+      )}
     </Section>
   );
 }
 
 interface EncryptionDialogProps {
-  me: Whoami;
-  saved: Encryption;
+  currentUser: Whoami;
+  storedEncryption: Encryption;
   onSave: (encryption: Encryption) => Promise<void>;
   onClose: () => void;
 }
 
-function EncryptionDialog({ me, saved, onSave, onClose }: EncryptionDialogProps) {
-  const [draft, setDraft] = useState(saved);
+function EncryptionDialog({ currentUser, storedEncryption, onSave, onClose }: EncryptionDialogProps) {
+  const [draft, setDraft] = useState(storedEncryption);
   const update = (change: Partial<Encryption>) => setDraft({ ...draft, ...change });
-  const keys = useLoad(
-    async () => (isAllowed(me, "tenfour:GetCluster") ? (await getCluster()).encryption_keys : []),
+  const kmsKeys = useLoad(
+    async () => (isAllowed(currentUser, "tenfour:GetCluster") ? (await getCluster()).encryption_keys : []),
     ["keys"],
   );
-  const keyIds = keys.value?.filter(({ state }) => state === "enabled").map(({ id }) => id) ?? [];
+  const keyIds = kmsKeys.value?.filter(({ state }) => state === "enabled").map(({ id }) => id) ?? [];
   return (
     <ConfirmDialog title="Default encryption" confirmLabel="Save" onConfirm={() => onSave(draft)} onClose={onClose}>
       <Select
@@ -87,7 +94,7 @@ function EncryptionDialog({ me, saved, onSave, onClose }: EncryptionDialogProps)
             label="Key"
             value={draft.keyId}
             onInput={(keyId) => update({ keyId })}
-            list={keyIds}
+            suggestions={keyIds}
             placeholder="default"
             hint="A key of the cluster, of Vault or of AWS KMS."
           />
@@ -101,7 +108,9 @@ function EncryptionDialog({ me, saved, onSave, onClose }: EncryptionDialogProps)
           Reject uploads with the client's own key (SSE-C)
         </Checkbox>
       )}
-      {!draft.algorithm && saved.blocksCustomerKeys && <p class="notice">SSE-C uploads will be allowed again.</p>}
+      {!draft.algorithm && storedEncryption.blocksCustomerKeys && (
+        <p class="notice">SSE-C uploads will be allowed again.</p>
+      )}
     </ConfirmDialog>
   );
 }

@@ -1,5 +1,5 @@
 // A bucket's event notification rules.
-import { EVENTS, type EventRule } from "../../lib/rules.ts";
+import { EVENT_FORMAT, type EventRule } from "../../lib/rules.ts";
 import { CheckboxGroup, Field, Section, Select } from "../../ui/components.tsx";
 import { AddEventTargetAdvice } from "../advice.tsx";
 import type { SettingProps } from "./props.ts";
@@ -14,21 +14,21 @@ const EVENT_LABELS: Record<string, string> = {
 
 const targetLabel = (arn: string): string => arn.replace(/^arn:tenfour:sqs:[^:]*:([^:]+):(.+)$/, "$1 ($2)");
 
-export function Events({ bucket, me, can, eventTargets }: SettingProps) {
+export function Events({ bucket, currentUser, can, eventTargets }: SettingProps) {
   const canEdit = can("s3:PutBucketNotification");
   const [targetArn] = eventTargets;
   return (
     <Section title="Event notifications">
       <p>Rules send a message to a webhook, NATS or Kafka when objects change.</p>
-      {canEdit && !targetArn && <AddEventTargetAdvice me={me} />}
+      {canEdit && !targetArn && <AddEventTargetAdvice currentUser={currentUser} />}
       <RuleList
         bucket={bucket}
-        format={EVENTS}
+        format={EVENT_FORMAT}
         canEdit={canEdit}
         emptyText="No notification rules."
         newRule={targetArn ? { id: "", targetArn, events: ["s3:ObjectCreated:*"], prefix: "", suffix: "" } : undefined}
         isComplete={(rule) => rule.events.length > 0}
-        form={(props) => <RuleForm {...props} targets={eventTargets} />}
+        renderForm={(props) => <RuleForm {...props} targets={eventTargets} />}
         columns={[
           { label: "Name", class: "key", cell: (rule) => rule.id },
           { label: "Events", cell: (rule) => rule.events.map((event) => EVENT_LABELS[event] ?? event).join(", ") },

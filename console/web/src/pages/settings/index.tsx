@@ -4,9 +4,9 @@ import { useState } from "preact/hooks";
 import { href, navigate } from "../../lib/route.ts";
 import { getTags, putTags } from "../../lib/s3.ts";
 import { deleteBucket } from "../../lib/settings.ts";
-import { Heading, Pending, Section, showToast, Tabs } from "../../ui/components.tsx";
+import { Heading, LoadStatus, Section, showToast, Tabs } from "../../ui/components.tsx";
 import { ConfirmDialog } from "../../ui/dialog.tsx";
-import { type Can, useLoad, usePermissions } from "../../ui/load.ts";
+import { type PermissionCheck, useLoad, usePermissions } from "../../ui/load.ts";
 import { Breadcrumbs } from "../breadcrumbs.tsx";
 import type { PageProps } from "../props.ts";
 import { Tags } from "../tags.tsx";
@@ -45,31 +45,33 @@ const TABS: { id: string; label: string; component: ComponentType<SettingProps>;
   { id: "events", label: "Events", component: Events, actions: ["s3:GetBucketNotification"] },
 ];
 
-export const canReadSettings = (can: Can): boolean => TABS.some(({ actions }) => actions.some(can));
+export const canReadSettings = (can: PermissionCheck): boolean => TABS.some(({ actions }) => actions.some(can));
 
-export function Settings({ params, me }: PageProps) {
+export function Settings({ params, currentUser }: PageProps) {
   const bucket = params.bucket ?? "";
   const permissions = usePermissions({ bucket });
   const usage = useLoad(() => loadUsage(bucket).catch(() => null), ["usage", bucket]);
   const { can } = permissions;
   const isReady = permissions.value !== undefined && usage.value !== undefined;
   const tabs = TABS.filter(({ id, actions }) => isReady && (id === "quota" ? usage.value : actions.some(can)));
-  const current = tabs.find(({ id }) => id === params.tab) ?? tabs[0];
+  const currentTab = tabs.find(({ id }) => id === params.tab) ?? tabs[0];
   return (
     <>
       <Breadcrumbs bucket={bucket} parent="" />
       <Heading>Settings for {bucket}</Heading>
-      <Pending load={permissions} />
+      <LoadStatus load={permissions} />
       <Tabs
         label="Settings"
         tabs={tabs.map(({ id, label }) => ({
           label,
           href: href("settings", { bucket, tab: id }),
-          isCurrent: id === current?.id,
+          isCurrent: id === currentTab?.id,
         }))}
       />
-      {current && <current.component {...{ bucket, me, can }} eventTargets={permissions.value?.event_targets ?? []} />}
-      {isReady && !current && <p class="empty">You do not have permission to view this bucket's settings.</p>}
+      {currentTab && (
+        <currentTab.component {...{ bucket, currentUser, can }} eventTargets={permissions.value?.event_targets ?? []} />
+      )}
+      {isReady && !currentTab && <p class="empty">You do not have permission to view this bucket's settings.</p>}
     </>
   );
 }
@@ -90,7 +92,7 @@ function General(props: SettingProps) {
           cacheKey={bucket}
           load={() => getTags(bucket)}
           save={can("s3:PutBucketTagging") ? (tags) => putTags(bucket, undefined, tags) : undefined}
-          limit={50}
+          maxTags={50}
         />
       )}
       {can("s3:DeleteBucket") && (

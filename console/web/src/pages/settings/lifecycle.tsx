@@ -1,16 +1,21 @@
 // A bucket's lifecycle rules.
 import { useState } from "preact/hooks";
 import { formatBytes, pluralize } from "../../lib/format.ts";
-import { LIFECYCLE, type LifecycleRule } from "../../lib/rules.ts";
+import { LIFECYCLE_FORMAT, type LifecycleRule } from "../../lib/rules.ts";
 import { XmlNode } from "../../lib/xml.ts";
 import { Checkbox, Field, Section, Select, Status } from "../../ui/components.tsx";
 import { TagRows } from "../tags.tsx";
 import type { SettingProps } from "./props.ts";
 import { type RuleFormProps, RuleList } from "./rule-list.tsx";
 
-const NEW_RULE: LifecycleRule = { ...LIFECYCLE.parse(new XmlNode(undefined)), isEnabled: true };
+const NEW_RULE: LifecycleRule = { ...LIFECYCLE_FORMAT.parse(new XmlNode(undefined)), isEnabled: true };
 
-function describeScope({ prefix, tags, largerThan, smallerThan }: LifecycleRule): string {
+function describeScope({
+  prefix,
+  tags,
+  largerThanBytes: largerThan,
+  smallerThanBytes: smallerThan,
+}: LifecycleRule): string {
   const conditions = [
     prefix && `prefix ${prefix}`,
     ...tags.map(([key, value]) => `tag ${key}=${value}`),
@@ -21,14 +26,14 @@ function describeScope({ prefix, tags, largerThan, smallerThan }: LifecycleRule)
 }
 
 function describeActions(rule: LifecycleRule): string[] {
-  const after = (days: string) => `after ${pluralize(Number(days), "day")}`;
-  const keptVersionsNote = rule.keptVersions && `, except the newest ${rule.keptVersions}`;
+  const afterDays = (days: string) => `after ${pluralize(Number(days), "day")}`;
+  const keptVersionsNote = rule.keptVersionCount && `, except the newest ${rule.keptVersionCount}`;
   return [
-    rule.expirationDays && `Expire objects ${after(rule.expirationDays)}`,
+    rule.expirationDays && `Expire objects ${afterDays(rule.expirationDays)}`,
     rule.expirationDate && `Expire objects from ${rule.expirationDate}`,
     rule.removesDeleteMarkers ? "Remove expired delete markers" : "",
-    rule.noncurrentDays && `Delete noncurrent versions ${after(rule.noncurrentDays)}${keptVersionsNote}`,
-    rule.uploadDays && `Abort incomplete uploads ${after(rule.uploadDays)}`,
+    rule.noncurrentDays && `Delete noncurrent versions ${afterDays(rule.noncurrentDays)}${keptVersionsNote}`,
+    rule.abortUploadDays && `Abort incomplete uploads ${afterDays(rule.abortUploadDays)}`,
   ].filter(Boolean);
 }
 
@@ -40,12 +45,12 @@ export function Lifecycle({ bucket, can }: SettingProps) {
       </p>
       <RuleList
         bucket={bucket}
-        format={LIFECYCLE}
+        format={LIFECYCLE_FORMAT}
         canEdit={can("s3:PutLifecycleConfiguration")}
         emptyText="No lifecycle rules. Objects are kept until they are deleted."
         newRule={NEW_RULE}
         isComplete={(rule) => describeActions(rule).length > 0}
-        form={(props) => <RuleForm {...props} />}
+        renderForm={(props) => <RuleForm {...props} />}
         columns={[
           { label: "Name", class: "key", cell: (rule) => rule.id },
           { label: "Applies to", class: "key", cell: describeScope },
@@ -68,44 +73,51 @@ const EXPIRATION_CHOICES = {
   markers: "Only remove expired delete markers",
 };
 
-type TextKey = { [Key in keyof LifecycleRule]: LifecycleRule[Key] extends string ? Key : never }[keyof LifecycleRule];
+type TextFieldName = {
+  [Key in keyof LifecycleRule]: LifecycleRule[Key] extends string ? Key : never;
+}[keyof LifecycleRule];
 
 function RuleForm({ rule, update }: RuleFormProps<LifecycleRule>) {
-  const [expiration, setExpiration] = useState<string>(
+  const [expirationChoice, setExpirationChoice] = useState<string>(
     rule.expirationDays ? "days" : rule.expirationDate ? "date" : rule.removesDeleteMarkers ? "markers" : "never",
   );
   const chooseExpiration = (choice: string) => {
-    setExpiration(choice);
+    setExpirationChoice(choice);
     update({ expirationDays: "", expirationDate: "", removesDeleteMarkers: choice === "markers" });
   };
-  const bind = (key: TextKey) => ({ value: rule[key], onInput: (value: string) => update({ [key]: value }) });
-  const [hasFilters] = useState(Boolean(rule.tags.length || rule.largerThan || rule.smallerThan));
+  const fieldProps = (field: TextFieldName) => ({
+    value: rule[field],
+    onInput: (value: string) => update({ [field]: value }),
+  });
+  const [hasFilters] = useState(Boolean(rule.tags.length || rule.largerThanBytes || rule.smallerThanBytes));
   const actions = describeActions(rule);
   return (
     <>
       <div class="field-grid">
-        <Field label="Name" {...bind("id")} required autofocus />
-        <Field label="Prefix" {...bind("prefix")} placeholder="all objects" />
+        <Field label="Name" {...fieldProps("id")} required autofocus />
+        <Field label="Prefix" {...fieldProps("prefix")} placeholder="all objects" />
       </div>
       <details class="optional" open={hasFilters}>
         <summary>Filter by size and tags</summary>
         <div class="field-grid">
-          <Field label="Larger than (bytes)" type="number" min={0} {...bind("largerThan")} />
-          <Field label="Smaller than (bytes)" type="number" min={1} {...bind("smallerThan")} />
+          <Field label="Larger than (bytes)" type="number" min={0} {...fieldProps("largerThanBytes")} />
+          <Field label="Smaller than (bytes)" type="number" min={1} {...fieldProps("smallerThanBytes")} />
         </div>
-        <TagRows tags={rule.tags} limit={10} onChange={(tags) => update({ tags })} />
+        <TagRows tags={rule.tags} maxTags={10} onChange={(tags) => update({ tags })} />
       </details>
       <div class="field-grid">
         <Select
           label="Current versions"
-          value={expiration}
+          value={expirationChoice}
           options={Object.entries(EXPIRATION_CHOICES)}
           onChange={chooseExpiration}
         />
-        {expiration === "days" && (
-          <Field label="Days after creation" type="number" min={1} required {...bind("expirationDays")} />
+        {expirationChoice === "days" && (
+          <Field label="Days after creation" type="number" min={1} required {...fieldProps("expirationDays")} />
         )}
-        {expiration === "date" && <Field label="Date (UTC)" type="date" required {...bind("expirationDate")} />}
+        {expirationChoice === "date" && (
+          <Field label="Date (UTC)" type="date" required {...fieldProps("expirationDate")} />
+        )}
       </div>
       <div class="field-grid">
         <Field
@@ -113,22 +125,22 @@ function RuleForm({ rule, update }: RuleFormProps<LifecycleRule>) {
           type="number"
           min={1}
           placeholder="never"
-          required={Boolean(rule.keptVersions)}
-          {...bind("noncurrentDays")}
+          required={Boolean(rule.keptVersionCount)}
+          {...fieldProps("noncurrentDays")}
         />
         <Field
           label="Noncurrent versions to keep regardless"
           type="number"
           min={1}
           placeholder="none"
-          {...bind("keptVersions")}
+          {...fieldProps("keptVersionCount")}
         />
         <Field
           label="Abort incomplete uploads after (days)"
           type="number"
           min={1}
           placeholder="never"
-          {...bind("uploadDays")}
+          {...fieldProps("abortUploadDays")}
         />
       </div>
       <Checkbox checked={rule.isEnabled} onChange={(isEnabled) => update({ isEnabled })}>

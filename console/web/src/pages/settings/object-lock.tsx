@@ -2,7 +2,7 @@
 import { useState } from "preact/hooks";
 import { pluralize } from "../../lib/format.ts";
 import { getObjectLock, getVersioning, type ObjectLock, setObjectLock, setVersioning } from "../../lib/settings.ts";
-import { DetailList, Field, Pending, Section, Select, Status, showToast } from "../../ui/components.tsx";
+import { DetailList, Field, LoadStatus, Section, Select, Status, showToast } from "../../ui/components.tsx";
 import { ConfirmDialog } from "../../ui/dialog.tsx";
 import { useLoad } from "../../ui/load.ts";
 import type { SettingProps } from "./props.ts";
@@ -19,7 +19,7 @@ const describeRetention = ({ mode, period, unit }: ObjectLock): string =>
   mode ? `${MODES[mode] ?? mode}, ${pluralize(Number(period), unit === "Years" ? "year" : "day")}` : "None";
 
 export function ObjectLockSettings({ bucket, can }: SettingProps) {
-  const saved = useLoad(() => getObjectLock(bucket), ["object-lock", bucket]);
+  const lockLoad = useLoad(() => getObjectLock(bucket), ["object-lock", bucket]);
   const [draft, setDraft] = useState<ObjectLock>();
   const save = async (lock: ObjectLock) => {
     const needsVersioning =
@@ -27,31 +27,31 @@ export function ObjectLockSettings({ bucket, can }: SettingProps) {
     if (needsVersioning) await setVersioning(bucket, "Enabled");
     await setObjectLock(bucket, lock);
     showToast("Object lock saved.");
-    saved.reload();
+    lockLoad.reload();
   };
-  const { value } = saved;
+  const { value: storedLock } = lockLoad;
   return (
     <Section title="Object lock">
       <p>Protects versions from deletion for a retention period, or while they are under a legal hold.</p>
-      <Pending load={saved} />
-      {value && (
+      <LoadStatus load={lockLoad} />
+      {storedLock && (
         <div class="panel">
           <DetailList
             items={[
               [
                 "Object lock",
-                <Status key="state" kind={value.isEnabled ? "ok" : "plain"}>
-                  {value.isEnabled ? "enabled" : "disabled"}
+                <Status key="state" kind={storedLock.isEnabled ? "ok" : "plain"}>
+                  {storedLock.isEnabled ? "enabled" : "disabled"}
                 </Status>,
               ],
-              ["Default retention", value.isEnabled && describeRetention(value)],
+              ["Default retention", storedLock.isEnabled && describeRetention(storedLock)],
             ]}
           />
         </div>
       )}
-      {value && can("s3:PutBucketObjectLockConfiguration") && (
-        <button type="button" onClick={() => setDraft(value)}>
-          {value.isEnabled ? "Change default retention" : "Enable object lock"}
+      {storedLock && can("s3:PutBucketObjectLockConfiguration") && (
+        <button type="button" onClick={() => setDraft(storedLock)}>
+          {storedLock.isEnabled ? "Change default retention" : "Enable object lock"}
         </button>
       )}
       {draft && (

@@ -1,7 +1,7 @@
 // A bucket's policy and public access block.
 import { useState } from "preact/hooks";
 import { getPolicy, isPublicAccessBlocked, setPolicy, setPublicAccessBlock } from "../../lib/settings.ts";
-import { Checkbox, ErrorNotice, Field, Pending, Section, showToast } from "../../ui/components.tsx";
+import { Checkbox, ErrorNotice, Field, LoadStatus, Section, showToast } from "../../ui/components.tsx";
 import { useAction, useLoad } from "../../ui/load.ts";
 import { isAllowed } from "../props.ts";
 import { AccessCheck } from "./access-check.tsx";
@@ -20,47 +20,47 @@ function policyTemplates(bucket: string): Record<string, unknown> {
       },
     ],
   });
-  const user = { AWS: "arn:aws:iam::000000000000:user/NAME" };
+  const userPrincipal = { AWS: "arn:aws:iam::000000000000:user/NAME" };
   return {
-    "Read-only for one user": policyFor(user, false),
-    "Read and write for one user": policyFor(user, true),
+    "Read-only for one user": policyFor(userPrincipal, false),
+    "Read and write for one user": policyFor(userPrincipal, true),
     "Public read": policyFor("*", false),
   };
 }
 
-export function Permissions({ bucket, me, can }: SettingProps) {
+export function Permissions({ bucket, currentUser, can }: SettingProps) {
   return (
     <>
-      {can("s3:GetBucketPolicy") && <Policy bucket={bucket} canEdit={can("s3:PutBucketPolicy")} />}
+      {can("s3:GetBucketPolicy") && <BucketPolicy bucket={bucket} canEdit={can("s3:PutBucketPolicy")} />}
       {can("s3:GetBucketPublicAccessBlock") && (
         <PublicAccess bucket={bucket} canEdit={can("s3:PutBucketPublicAccessBlock")} />
       )}
-      {isAllowed(me, "tenfour:GetCluster") && <AccessCheck bucket={bucket} me={me} />}
+      {isAllowed(currentUser, "tenfour:GetCluster") && <AccessCheck bucket={bucket} currentUser={currentUser} />}
     </>
   );
 }
 
-function Policy({ bucket, canEdit }: { bucket: string; canEdit: boolean }) {
-  const saved = useLoad(() => getPolicy(bucket), ["policy", bucket]);
+function BucketPolicy({ bucket, canEdit }: { bucket: string; canEdit: boolean }) {
+  const storedPolicy = useLoad(() => getPolicy(bucket), ["policy", bucket]);
   const [draftText, setDraftText] = useState<string>();
-  const text = draftText ?? saved.value ?? "";
-  const [error, run] = useAction(() => {
+  const text = draftText ?? storedPolicy.value ?? "";
+  const [error, runAction] = useAction(() => {
     showToast(text.trim() ? "Policy saved." : "Policy removed.");
     setDraftText(undefined);
-    saved.reload();
+    storedPolicy.reload();
   });
   const save = (event: Event) => {
     event.preventDefault();
-    void run(() => setPolicy(bucket, text));
+    void runAction(() => setPolicy(bucket, text));
   };
   return (
     <Section title="Bucket policy">
       <p>The bucket's owner has full access. A bucket policy grants or denies access to others.</p>
-      <Pending load={saved} />
-      {saved.value !== undefined &&
+      <LoadStatus load={storedPolicy} />
+      {storedPolicy.value !== undefined &&
         !canEdit &&
         (text ? <pre class="panel">{text}</pre> : <p class="empty">This bucket has no policy.</p>)}
-      {saved.value !== undefined && canEdit && (
+      {storedPolicy.value !== undefined && canEdit && (
         <form onSubmit={save}>
           <Field
             label="Policy"
@@ -78,7 +78,7 @@ function Policy({ bucket, canEdit }: { bucket: string; canEdit: boolean }) {
             ))}
           </p>
           <ErrorNotice error={error} />
-          {draftText !== undefined && draftText !== saved.value && (
+          {draftText !== undefined && draftText !== storedPolicy.value && (
             <p class="toolbar">
               <button type="submit" class="primary">
                 Save policy
@@ -95,18 +95,22 @@ function Policy({ bucket, canEdit }: { bucket: string; canEdit: boolean }) {
 }
 
 function PublicAccess({ bucket, canEdit }: { bucket: string; canEdit: boolean }) {
-  const saved = useLoad(() => isPublicAccessBlocked(bucket), ["public-access", bucket]);
-  const [error, run] = useAction(saved.reload);
-  const change = async (isBlocked: boolean) => {
+  const publicAccessBlock = useLoad(() => isPublicAccessBlocked(bucket), ["public-access", bucket]);
+  const [error, runAction] = useAction(publicAccessBlock.reload);
+  const saveBlock = async (isBlocked: boolean) => {
     await setPublicAccessBlock(bucket, isBlocked);
     showToast(isBlocked ? "Public access blocked." : "Public access unblocked.");
   };
   return (
     <Section title="Public access">
-      <Pending load={saved} />
+      <LoadStatus load={publicAccessBlock} />
       <ErrorNotice error={error} />
-      {saved.value !== undefined && (
-        <Checkbox checked={saved.value} disabled={!canEdit} onChange={(isBlocked) => run(() => change(isBlocked))}>
+      {publicAccessBlock.value !== undefined && (
+        <Checkbox
+          checked={publicAccessBlock.value}
+          disabled={!canEdit}
+          onChange={(isBlocked) => runAction(() => saveBlock(isBlocked))}
+        >
           Block public access, regardless of the policy
         </Checkbox>
       )}

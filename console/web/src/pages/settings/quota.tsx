@@ -2,7 +2,7 @@
 import { useState } from "preact/hooks";
 import { listBuckets, setQuota, type Usage } from "../../lib/admin.ts";
 import { formatBytes, formatCount } from "../../lib/format.ts";
-import { DetailList, Field, Pending, Section, Select, showToast, UsageBar } from "../../ui/components.tsx";
+import { DetailList, Field, LoadStatus, Section, Select, showToast, UsageBar } from "../../ui/components.tsx";
 import { ConfirmDialog } from "../../ui/dialog.tsx";
 import { useLoad } from "../../ui/load.ts";
 import { isAllowed } from "../props.ts";
@@ -29,32 +29,32 @@ function describeUsage(used: number, limit: number | null, format: (value: numbe
   );
 }
 
-export function Quota({ bucket, me }: SettingProps) {
-  const usage = useLoad(() => loadUsage(bucket), ["usage", bucket]);
+export function Quota({ bucket, currentUser }: SettingProps) {
+  const usageLoad = useLoad(() => loadUsage(bucket), ["usage", bucket]);
   const [isEditing, setEditing] = useState(false);
-  const { value } = usage;
+  const { value: usage } = usageLoad;
   return (
     <Section title="Quota">
       <p>Uploads that would exceed a limit are rejected. All versions count; parity does not.</p>
-      <Pending load={usage} />
-      {value === null && <p class="notice">The bucket's usage is not available at the moment.</p>}
-      {value && (
+      <LoadStatus load={usageLoad} />
+      {usage === null && <p class="notice">The bucket's usage is not available at the moment.</p>}
+      {usage && (
         <div class="panel">
           <DetailList
             items={[
-              ["Size", describeUsage(value.bytes, value.quota_bytes, formatBytes)],
-              ["Objects", describeUsage(value.objects, value.quota_objects, formatCount)],
+              ["Size", describeUsage(usage.bytes, usage.quota_bytes, formatBytes)],
+              ["Objects", describeUsage(usage.objects, usage.quota_objects, formatCount)],
             ]}
           />
         </div>
       )}
-      {value && isAllowed(me, "tenfour:ManageQuotas") && (
+      {usage && isAllowed(currentUser, "tenfour:ManageQuotas") && (
         <button type="button" onClick={() => setEditing(true)}>
           Change quota
         </button>
       )}
-      {value && isEditing && (
-        <QuotaDialog bucket={bucket} usage={value} onDone={usage.reload} onClose={() => setEditing(false)} />
+      {usage && isEditing && (
+        <QuotaDialog bucket={bucket} usage={usage} onDone={usageLoad.reload} onClose={() => setEditing(false)} />
       )}
     </Section>
   );
@@ -71,17 +71,20 @@ function QuotaDialog({
   onDone: () => void;
   onClose: () => void;
 }) {
-  const savedBytes = usage.quota_bytes;
+  const storedLimitBytes = usage.quota_bytes;
   // Start with the largest unit in which the saved limit is a whole number.
-  const [unit, setUnit] = useState(
+  const [unitBytes, setUnitBytes] = useState(
     () =>
-      (savedBytes ? UNITS.findLast(([bytes]) => savedBytes % Number(bytes) === 0)?.[0] : undefined) ?? String(2 ** 30),
+      (storedLimitBytes ? UNITS.findLast(([bytes]) => storedLimitBytes % Number(bytes) === 0)?.[0] : undefined) ??
+      String(2 ** 30),
   );
-  const [size, setSize] = useState(savedBytes === null ? "" : String(savedBytes / Number(unit)));
-  const [objects, setObjects] = useState(String(usage.quota_objects ?? ""));
+  const [sizeText, setSizeText] = useState(
+    storedLimitBytes === null ? "" : String(storedLimitBytes / Number(unitBytes)),
+  );
+  const [objectCountText, setObjectCountText] = useState(String(usage.quota_objects ?? ""));
   const [maxBytes, maxObjects] = [
-    size ? Math.round(Number(size) * Number(unit)) : null,
-    objects ? Number(objects) : null,
+    sizeText ? Math.round(Number(sizeText) * Number(unitBytes)) : null,
+    objectCountText ? Number(objectCountText) : null,
   ];
   const save = async () => {
     await setQuota(bucket, maxBytes, maxObjects);
@@ -98,19 +101,19 @@ function QuotaDialog({
           min={0}
           step="any"
           placeholder="no limit"
-          value={size}
-          onInput={setSize}
+          value={sizeText}
+          onInput={setSizeText}
           autofocus
         />
-        <Select label="Unit" value={unit} options={UNITS} onChange={setUnit} />
+        <Select label="Unit" value={unitBytes} options={UNITS} onChange={setUnitBytes} />
       </div>
       <Field
         label="Maximum number of objects"
         type="number"
         min={0}
         placeholder="no limit"
-        value={objects}
-        onInput={setObjects}
+        value={objectCountText}
+        onInput={setObjectCountText}
       />
       {isExceeded && <p class="notice">The bucket already holds more. Nothing is deleted, but uploads are rejected.</p>}
     </ConfirmDialog>

@@ -2,7 +2,7 @@
 import type { ComponentChildren } from "preact";
 import { useState } from "preact/hooks";
 import { changeRule, getRules, type RuleFormat } from "../../lib/rules.ts";
-import { Pending, showToast } from "../../ui/components.tsx";
+import { LoadStatus, showToast } from "../../ui/components.tsx";
 import { ConfirmDialog } from "../../ui/dialog.tsx";
 import { useLoad } from "../../ui/load.ts";
 import { actionsColumn, type Column, Table } from "../../ui/table.tsx";
@@ -21,22 +21,26 @@ interface RuleListProps<Rule> {
   /** The initial values of a new rule; undefined if no rule can be added. */
   newRule: Rule | undefined;
   isComplete: (rule: Rule) => boolean;
-  form: (props: RuleFormProps<Rule>) => ComponentChildren;
+  renderForm: (props: RuleFormProps<Rule>) => ComponentChildren;
 }
 
 export function RuleList<Rule extends { id: string }>(props: RuleListProps<Rule>) {
-  const { bucket, format, columns, canEdit, emptyText, newRule, isComplete, form } = props;
+  const { bucket, format, columns, canEdit, emptyText, newRule, isComplete, renderForm } = props;
   const rules = useLoad(() => getRules(bucket, format), [format.subresource, bucket]);
-  const [editing, setEditing] = useState<{ saved?: Rule; draft: Rule }>();
+  const [editing, setEditing] = useState<{ storedRule?: Rule; draft: Rule }>();
   const [ruleToRemove, setRuleToRemove] = useState<Rule>();
-  const save = async (before: Rule | undefined, after: Rule | undefined) => {
-    await changeRule(bucket, format, before, after);
-    showToast(after ? "Rule saved." : "Rule removed.");
+  const save = async (oldRule: Rule | undefined, updatedRule: Rule | undefined) => {
+    await changeRule(bucket, format, oldRule, updatedRule);
+    showToast(updatedRule ? "Rule saved." : "Rule removed.");
     rules.reload();
   };
   const ruleButtons = (rule: Rule) => (
     <>
-      <button type="button" aria-label={`Edit ${rule.id}`} onClick={() => setEditing({ saved: rule, draft: rule })}>
+      <button
+        type="button"
+        aria-label={`Edit ${rule.id}`}
+        onClick={() => setEditing({ storedRule: rule, draft: rule })}
+      >
         Edit
       </button>
       <button type="button" aria-label={`Remove ${rule.id}`} onClick={() => setRuleToRemove(rule)}>
@@ -46,7 +50,7 @@ export function RuleList<Rule extends { id: string }>(props: RuleListProps<Rule>
   );
   return (
     <>
-      <Pending load={rules} />
+      <LoadStatus load={rules} />
       {rules.value?.length === 0 && <p class="empty">{emptyText}</p>}
       <Table
         columns={[...columns, canEdit && actionsColumn(ruleButtons)]}
@@ -60,14 +64,14 @@ export function RuleList<Rule extends { id: string }>(props: RuleListProps<Rule>
       )}
       {editing && (
         <ConfirmDialog
-          title={editing.saved ? "Edit rule" : "New rule"}
+          title={editing.storedRule ? "Edit rule" : "New rule"}
           confirmLabel="Save"
           isWide
           isIncomplete={!isComplete(editing.draft)}
-          onConfirm={() => save(editing.saved, editing.draft)}
+          onConfirm={() => save(editing.storedRule, editing.draft)}
           onClose={() => setEditing(undefined)}
         >
-          {form({
+          {renderForm({
             rule: editing.draft,
             update: (change) =>
               setEditing((current) => current && { ...current, draft: { ...current.draft, ...change } }),

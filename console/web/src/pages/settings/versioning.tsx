@@ -1,26 +1,26 @@
 // A bucket's versioning.
 import { useState } from "preact/hooks";
 import { getVersioning, setVersioning } from "../../lib/settings.ts";
-import { Pending, Section, Status } from "../../ui/components.tsx";
+import { LoadStatus, Section, Status } from "../../ui/components.tsx";
 import { ConfirmDialog } from "../../ui/dialog.tsx";
 import { useLoad } from "../../ui/load.ts";
 import type { SettingProps } from "./props.ts";
 
 export function VersioningSettings({ bucket, can }: SettingProps) {
-  const saved = useLoad(() => getVersioning(bucket), ["versioning", bucket]);
+  const versioningStatus = useLoad(() => getVersioning(bucket), ["versioning", bucket]);
   const [isConfirming, setConfirming] = useState(false);
-  const isEnabled = saved.value === "Enabled";
+  const isEnabled = versioningStatus.value === "Enabled";
   const onConfirm = async () => {
     await setVersioning(bucket, isEnabled ? "Suspended" : "Enabled");
-    saved.reload();
+    versioningStatus.reload();
   };
   return (
     <Section title="Versioning">
-      <Pending load={saved} />
-      {saved.value !== undefined && (
+      <LoadStatus load={versioningStatus} />
+      {versioningStatus.value !== undefined && (
         <p class="toolbar">
           <Status kind={isEnabled ? "ok" : "plain"}>
-            {isEnabled ? "enabled" : saved.value ? "suspended" : "disabled"}
+            {isEnabled ? "enabled" : versioningStatus.value ? "suspended" : "disabled"}
           </Status>
           <span>
             {isEnabled
