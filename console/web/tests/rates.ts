@@ -22,7 +22,7 @@ test("ignores the previous sample after a restart or from another gateway", () =
   equal(requestRates(sample(5, 10, 0, "other"), sample(10, 20, 0))[0]?.perSecond, 2);
 });
 
-test("leaves out the console's own polling", () => {
+test("excludes the console's own polling", () => {
   const polling = { operation: "Other", status: "2xx", count: 9, seconds: { mean: 1, p50: 1, p99: 1 } };
   deepEqual(requestRates(undefined, { ...sample(10, 0, 0), requests: [polling] }), []);
 });

@@ -6,6 +6,7 @@ export interface Whoami {
   user: string;
   arn: string;
   root: boolean;
+  /** The actions that the user is allowed to perform. */
   may: string[];
 }
 
@@ -14,9 +15,11 @@ export interface Disk {
   id: number;
   state: "up" | "waiting" | "draining" | "lost" | "out";
   healthy: boolean | null;
+  /** Whether the node is still opening the disk. */
   late: boolean | null;
   /** The disk's directory; set only if the disk is out of service. */
   folder: string | null;
+  /** Why the disk is out of service. */
   why: string | null;
   used_bytes: number | null;
   capacity_bytes: number | null;
@@ -25,12 +28,16 @@ export interface Disk {
 export interface Node {
   id: number;
   state: "up" | "DOWN" | "out" | "waiting" | "draining" | "empty";
+  /** Whether the node is up but slow to respond. */
   suspected: boolean;
   rack: string;
+  /** Time since the node last responded. */
   silent_ms: number | null;
   used_percent: number | null;
   endpoints: string[];
+  /** Number of shards that remain to be rebuilt. */
   shards_left: number;
+  /** The node's disks. */
   targets: Disk[];
 }
 
@@ -66,6 +73,7 @@ export interface Cluster {
   metadata_replicas_that_may_be_lost: number | null;
   stripes_unreadable: number;
   stripes_below_full_width: number;
+  /** False if the stripe counts above come from an incomplete scan. */
   stripes_counted_all: boolean;
   space: {
     used_bytes: number;
@@ -87,12 +95,17 @@ export interface Cluster {
     group_id: number;
     leader: string;
     leader_id: number | null;
+    /** The voter counts as display text, such as "2 of 3, 1 catching up". */
     voters: string;
+    /** Number of voters that are up to date. */
     voters_there: number;
     voters_total: number;
+    /** Number of further replica failures that the group tolerates. */
     may_lose: number;
   }[];
+  /** The registered gateways, each with the time since its last heartbeat. */
   leases: { gateway: string; silent_ms: number | null }[];
+  /** The delivery backlog of each event target, by target name. */
   events: Record<string, { waiting: number; dropped: number; error: string }>;
   encryption_keys: KmsKey[];
   /**
@@ -123,6 +136,7 @@ export interface Traffic {
 export interface AuditEntry {
   time: string;
   request_id: string;
+  /** Distinguishes the entries of one request. Absent in the first. */
   entry?: number;
   source?: string | null;
   principal?: string | null;
@@ -157,7 +171,7 @@ export interface Bucket {
 
 export interface Permissions {
   actions: string[];
-  /** Prefixes under which the user has more permissions than under the requested prefix. */
+  /** Prefixes where the user has more permissions than at the requested prefix. */
   prefixes?: string[];
   /** ARNs of the event targets that notification rules can name. */
   event_targets?: string[];
@@ -233,7 +247,7 @@ export const getHistory = async (seconds: number, signal?: AbortSignal): Promise
 /** Enough pages to scan all buckets: the gateway examines 2,000 per request, and a cluster has at most a million. */
 const EMPTY_PAGES_MAX = 500;
 
-/** The buckets that the user may use. Skips empty pages. */
+/** Returns the next non-empty page of the buckets that the user may use. */
 export async function listBuckets(prefix: string, token: string | undefined, limit: number): Promise<Page<Bucket>> {
   let page: Page<Bucket> = { items: [], next: token };
   for (let pageCount = 0; pageCount < EMPTY_PAGES_MAX; pageCount++) {
@@ -260,7 +274,7 @@ export async function updateNode(
 const runAdminCommand = (name: string, options: Record<string, string> = {}) =>
   admin<unknown>(`commands/admin/${name}`, options);
 
-/** Sets a bucket's quota. Passing `null` for `bytes` or `objects` removes that limit. */
+/** Sets a bucket's quota. A `null` value removes that limit. */
 export const setQuota = (bucket: string, maxBytes: number | null, maxObjects: number | null) =>
   runAdminCommand("quota/set", { bucket, bytes: String(maxBytes ?? "none"), objects: String(maxObjects ?? "none") });
 

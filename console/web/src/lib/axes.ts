@@ -13,7 +13,7 @@ export function valueTicks(max: number, isBinary = false): number[] {
 
 const STEP_MINUTES = [1, 2, 5, 10, 15, 30, 60, 120, 180, 360, 720, 1440, 2880, 5760];
 
-/** At most `count` ticks between `startMs` and `endMs`, aligned to round clock times in the given time zone. */
+/** At most `maxCount` ticks between `startMs` and `endMs`, aligned to round clock times in the given time zone. */
 export function timeTicks(startMs: number, endMs: number, maxCount: number, zoneOffsetMs: number): number[] {
   const stepMs = (STEP_MINUTES.find((minutes) => (endMs - startMs) / (minutes * 60_000) < maxCount) ?? 10_080) * 60_000;
   const ticks = [];

@@ -8,7 +8,7 @@ import { s3 } from "./request.ts";
 import { KEYS_PER_REQUEST_MAX, type ListingEntry, listObjects, listUpTo, s3Xml } from "./s3.ts";
 import { parseXml } from "./xml.ts";
 
-/** Headers that CopyObject takes from the request instead of the source object. It does copy metadata and tags. */
+/** CopyObject does not copy these headers from the source object, so the request must repeat them. */
 const HEADERS_TO_RESEND = [
   "x-amz-server-side-encryption",
   "x-amz-server-side-encryption-aws-kms-key-id",
@@ -18,7 +18,7 @@ const HEADERS_TO_RESEND = [
 
 /** S3's limit for CopyObject. */
 const COPY_BYTES_MAX = 5 * 2 ** 30;
-/** Maximum number of objects per copy. Larger jobs should not depend on a browser tab staying open. */
+/** Maximum number of objects in one copy or move. Larger jobs should not depend on a browser tab staying open. */
 const OBJECTS_MAX = 10_000;
 
 /** Whether the request was rejected and had no effect. */
@@ -40,11 +40,14 @@ async function getGrantHeaders(bucket: string, key: string, versionId: string): 
   return headers;
 }
 
-/** CopyObject headers that pin the source by its ETag, and preserve its encryption and storage class. */
+/**
+ * Returns CopyObject headers that preserve the encryption and storage class. They also make the copy fail if the
+ * source's ETag changes.
+ */
 async function getCopyHeaders(bucket: string, key: string, versionId?: string): Promise<Record<string, string>> {
   const source = await s3({ method: "HEAD", bucket, key, query: { versionId } }).catch((error: unknown) => {
     if (!(error instanceof ApiError && error.status === 400 && error.code === "400")) throw error;
-    const message = "This object cannot be read here. If it uses SSE-C, copy it with a client that has its key.";
+    const message = "The console cannot read this object. If it uses SSE-C, copy it with a client that has its key.";
     throw new ApiError(error.code, message, error.status);
   });
   return {
@@ -86,7 +89,7 @@ export interface CopyPlan {
   objects: { source: string; destination: string }[];
 }
 
-/** Expands folders into their objects. `rename` maps a source key to its destination key. */
+/** Lists the objects to copy, including those in folders, and checks the limits on their number and size. */
 export async function planCopy(
   sourceBucket: string,
   entries: ListingEntry[],
@@ -118,8 +121,8 @@ export async function planCopy(
 }
 
 /**
- * Runs a copy or a move. Overwrites only the keys in `replaceable`. A move deletes each source after its copy, unless
- * the source has changed in the meantime. Stops at the first error.
+ * Runs a copy or a move, and stops at the first error. Overwrites only `replaceableKeys`. A move deletes each source
+ * object after copying it, unless the object has changed in the meantime.
  */
 export async function runCopy(
   { sourceBucket, destinationBucket, objects }: CopyPlan,
@@ -137,7 +140,7 @@ export async function runCopy(
     } catch (error) {
       if (!(error instanceof ApiError)) throw error;
       const reason = error.isPreconditionFailed
-        ? "its destination exists, or it has just been changed."
+        ? "the destination already exists, or the source object has just changed."
         : error.message;
       throw new ApiError(error.code, `Stopped at ${source}: ${reason}`, error.status);
     }

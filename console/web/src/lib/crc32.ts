@@ -29,7 +29,7 @@ const [t0, t1, t2, t3, t4, t5, t6, t7] = tables as [
   Uint32Array,
 ];
 
-/** Computes the CRC-32 of `bytes`, continuing from `previous`, the CRC of the preceding bytes. */
+/** Computes the CRC-32 of `bytes`, continuing from `previousCrc`, the CRC of the preceding bytes. */
 export function crc32(bytes: Uint8Array, previousCrc = 0): number {
   let crc = ~previousCrc;
   const view = new DataView(bytes.buffer, bytes.byteOffset, bytes.byteLength);

@@ -9,7 +9,7 @@ function detectDelimiter(text: string): string {
 }
 
 /**
- * Parses up to `limit` rows. Quoted fields may contain delimiters, quotes and newlines. If `isTruncated`, an
+ * Parses up to `maxRows` rows. Quoted fields may contain delimiters, quotes and newlines. If `isTruncated`, an
  * unterminated last row is dropped.
  */
 export function parseCsv(text: string, maxRows: number, isTruncated = false): string[][] {

@@ -6,7 +6,7 @@ export class ApiError extends Error {
     readonly code: string,
     message: string,
     readonly status = 0,
-    /** The option, such as `force`, with which the request can be repeated to skip the failed check. */
+    /** The option, such as `force`, that skips the failed check if the request is repeated with it. */
     readonly overriddenBy?: string,
   ) {
     super(message);

@@ -5,8 +5,8 @@ import { callQueryApi, getSignInCredentials, rethrowAndCheckSession } from "./se
 import type { XmlNode } from "./xml.ts";
 
 /**
- * Thrown when the long-term key is no longer in memory. IAM requests must be signed with that key. IAM rejects a user's
- * session credentials, because they could otherwise create keys that outlive the session.
+ * Thrown when the user's long-term secret key is no longer in memory. IAM requests must be signed with that key,
+ * because session credentials could otherwise create access keys that outlive the session.
  */
 export class SecretKeyRequired extends ApiError {
   constructor() {

@@ -10,7 +10,7 @@ export interface OperationRate {
   requestCount: number;
 }
 
-/** Statistics per S3 operation. Falls back to the total GET and PUT counters if the gateway reports none. */
+/** Statistics per S3 operation. If the gateway reports no such statistics, uses its total GET and PUT counters. */
 function requestStats({ requests, counters }: Traffic): NonNullable<Traffic["requests"]> {
   const seconds = { mean: null, p50: null, p99: null };
   const fallback = [

@@ -1,5 +1,5 @@
-// Bucket settings that are lists of rules: lifecycle, CORS and event notifications. Each rule type has every field that
-// the server stores, so that saving one rule does not change the other rules. Numbers are kept as text, and empty means
+// Bucket settings that are lists of rules: lifecycle, CORS and event notifications. Saving one rule rewrites the whole
+// list, so each rule type must hold every field that the server stores. Numbers are kept as text; an empty string means
 // unset.
 import { escapeXml, xmlGroup, xmlText } from "./encode.ts";
 import { ApiError } from "./errors.ts";
@@ -92,8 +92,8 @@ export const LIFECYCLE_FORMAT: RuleFormat<LifecycleRule> = {
   serialize: (rule) => {
     const conditions = [
       xmlText("Prefix", rule.prefix),
-      // Send even unnamed tags, so that the server rejects the rule. Without the tag, the rule would delete more
-      // objects than intended.
+      // Send a tag even if its key is empty, so that the server rejects the rule. Dropping the tag would make the rule
+      // delete more objects than intended.
       ...rule.tags.map(([key, value]) => `<Tag><Key>${escapeXml(key)}</Key><Value>${escapeXml(value)}</Value></Tag>`),
       xmlText("ObjectSizeGreaterThan", rule.largerThanBytes),
       xmlText("ObjectSizeLessThan", rule.smallerThanBytes),

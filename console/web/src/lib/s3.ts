@@ -163,7 +163,7 @@ export async function readFirstBytes(
 // biome-ignore lint/suspicious/noControlCharactersInRegex: the pattern has to match them
 const isXmlSafe = (key: string): boolean => !/[\u0000-\u0008\u000b\u000c\u000e-\u001f\ufffe\uffff]/.test(key);
 
-/** Deletes up to `KEYS_MAX` objects or versions. */
+/** Deletes up to `KEYS_PER_REQUEST_MAX` objects or versions. */
 export async function deleteObjects(bucket: string, entries: Pick<ListingEntry, "key" | "versionId">[]): Promise<void> {
   const xmlUnsafeEntries = entries.filter(({ key }) => !isXmlSafe(key) && isAddressable(key));
   for (const { key, versionId } of xmlUnsafeEntries) await s3({ method: "DELETE", bucket, key, query: { versionId } });
@@ -188,7 +188,7 @@ export async function deleteObjects(bucket: string, entries: Pick<ListingEntry, 
   }
 }
 
-/** Deletes all objects under a prefix, and reports the running count. */
+/** Deletes all objects under a prefix. Calls `onProgress` with the number deleted so far. */
 export async function deletePrefix(
   bucket: string,
   prefix: string,

@@ -7,6 +7,7 @@ import { Store } from "./store.ts";
 import { parseXml, type XmlNode } from "./xml.ts";
 
 export interface Session {
+  /** The temporary credentials that sign requests. */
   keys: Credentials;
   /** Expiry in milliseconds since the epoch; unknown if the user signed in with temporary credentials. */
   expiresAtMs?: number;
@@ -34,7 +35,7 @@ export const signOutReason = new Store("");
 
 export const signInInfo = new Store<SignInInfo | undefined>(undefined);
 
-/** The credentials that the user entered. Never stored. */
+/** The credentials that the user entered. A long-term key is kept only here, in memory. */
 let signInCredentials: Credentials | undefined;
 /** The gateway's clock minus the local clock. */
 let clockOffsetMs = 0;
@@ -172,7 +173,8 @@ export async function reauthenticate(secretKey: string): Promise<void> {
 }
 
 /**
- * The credentials that the user entered, if still available. Needed for IAM, and for links that outlast the session.
+ * The credentials that the user entered, if still available. They are needed for IAM, and for links that outlast the
+ * session. Temporary credentials remain available after a page reload, because the session itself uses them.
  */
 export const getSignInCredentials = (): Credentials | undefined =>
   signInCredentials ?? (session.value?.keys.accessKey === session.value?.accessKey ? session.value?.keys : undefined);

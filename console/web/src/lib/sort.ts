@@ -8,8 +8,7 @@ export interface Sort {
 export const BY_NAME: Sort = { column: "name", isDescending: false };
 
 /**
- * Sorts rows, keeping the order of equal ones. Rows without a value, such as folders among files, come first in either
- * direction.
+ * Sorts rows stably. Rows without a sort value, such as folders when sorting by size, come first in either direction.
  */
 export function sortRows<T>(
   rows: T[],

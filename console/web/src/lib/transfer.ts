@@ -9,7 +9,10 @@ import { rethrowAndCheckSession } from "./session.ts";
 import { parseXml } from "./xml.ts";
 
 const MIB = 1 << 20;
-/** The multipart threshold and the part size. Parts are larger if there would be more than `PARTS_MAX`. */
+/**
+ * The default part size; larger files use a multipart upload. The part size grows if a file would need more than
+ * `PARTS_MAX` parts.
+ */
 const PART_BYTES = 16 * MIB;
 const PARTS_MAX = 10_000;
 const MAX_ATTEMPTS = 5;
@@ -23,7 +26,8 @@ export interface UploadedPart {
 }
 
 /**
- * The state needed to resume a multipart upload, even after a page reload, once the user selects the same file again.
+ * The state needed to resume a multipart upload. After a page reload, it is recovered when the user selects the same
+ * file again.
  */
 export interface MultipartState {
   uploadId: string;
@@ -47,6 +51,7 @@ export interface UploadJob {
 let freeRequestSlots = MAX_CONCURRENT_REQUESTS;
 const slotWaiters: (() => void)[] = [];
 
+/** Runs `work` once fewer than `MAX_CONCURRENT_REQUESTS` upload requests are in flight. */
 async function withRequestSlot<T>(work: () => Promise<T>): Promise<T> {
   if (freeRequestSlots > 0) freeRequestSlots--;
   else await new Promise<void>((resolve) => slotWaiters.push(resolve));

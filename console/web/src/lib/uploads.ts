@@ -20,7 +20,7 @@ export interface Upload {
   multipart?: MultipartState | undefined;
 }
 
-/** Files uploaded at once. Together they are also subject to `MAX_CONCURRENT_REQUESTS` in transfer.ts. */
+/** Maximum number of files uploaded at once. `MAX_CONCURRENT_REQUESTS` in transfer.ts limits their total requests. */
 const MAX_CONCURRENT_FILES = 4;
 /** Limits re-rendering to a rate that people can read. */
 const NOTIFY_INTERVAL_MS = 200;
@@ -85,7 +85,7 @@ export interface SelectedFile {
   file: File;
 }
 
-/** Queues files for upload. Only the keys in `replaceable` may be overwritten. */
+/** Queues files for upload. Only `replaceableKeys` may be overwritten. */
 export function enqueueUploads(
   bucket: string,
   prefix: string,
@@ -112,7 +112,10 @@ export function enqueueUploads(
   startQueued();
 }
 
-/** Retries a failed upload, sending only the missing parts. After a conflict, replaces the existing object. */
+/**
+ * Retries a failed upload, sending only the missing parts. If it failed because the key exists, the retry overwrites
+ * the object.
+ */
 export function resumeUpload(upload: Upload): void {
   upload.mayOverwrite ||= Boolean(upload.hasConflict);
   upload.state = "waiting";

@@ -14,7 +14,7 @@ const Command = ({ children }: { children: ComponentChildren }) => <code class="
 const nodePod = (gatewayPod: string, node: Node): string => gatewayPod.replace(/gateway-\d+$/, `node-${node.id}`);
 const localNodeName = (node: Node): string => `node-${String(node.id).padStart(2, "0")}`;
 
-/** The option with which `tenfour admin` finds the cluster. */
+/** The command-line option that tells `tenfour admin` where to find the cluster. */
 function clusterOption(deployment: Deployment): string {
   if (deployment.kind === "local") return ` --data ${shellQuote(deployment.directory)}`;
   return "file" in deployment ? ` --config ${shellQuote(deployment.file)}` : "";
@@ -32,7 +32,7 @@ export function StartNodeAdvice({ node }: { node: Node }) {
   if (deployment.kind === "local") {
     return (
       <p>
-        <code>tenfour up</code> restarts a node that exits, so this one hangs or cannot start. Its log shows why:
+        <code>tenfour up</code> restarts a node that exits, so this node is hung or cannot start. Its log shows why:
         <Command>tail {shellQuote(`${deployment.directory}/logs/${localNodeName(node)}.log`)}</Command>
       </p>
     );
@@ -49,7 +49,7 @@ export function StartNodeAdvice({ node }: { node: Node }) {
   }
   return (
     <p>
-      Check that the host {nodeHosts(node)} is up. There, see why the node stopped, and start it:
+      Check that the host {nodeHosts(node)} is up. On that host, find out why the node stopped, and restart it:
       <Command>journalctl -u tenfour@node</Command>
       <Command>systemctl restart tenfour@node</Command>
     </p>
@@ -94,7 +94,7 @@ export function ReplaceDiskAdvice({ disk, node }: { disk: Disk; node: Node }) {
       )}
       <li>
         If {deployment.kind === "shared-file" ? <code>{deployment.file}</code> : "the node's configuration file"} on
-        that host sets the id {disk.id}, remove it.
+        that host sets the disk id {disk.id}, remove that setting.
       </li>
       <li>
         {disk.state === "lost"
@@ -161,7 +161,7 @@ export function ReplicaDownAdvice({ replicaAddress = "METADATA_HOST" }: { replic
   if (deployment.kind === "local") {
     return (
       <p>
-        <code>tenfour up</code> restarts a replica that exits, so this one hangs or cannot start. Its log is in{" "}
+        <code>tenfour up</code> restarts a replica that exits, so this replica is hung or cannot start. Its log is in{" "}
         <code>{deployment.directory}/logs</code>.
       </p>
     );

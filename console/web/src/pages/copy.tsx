@@ -16,7 +16,10 @@ interface CopyDialogProps {
   folder: string;
   entries: ListingEntry[];
   isMove: boolean;
-  /** Called when objects may have changed, even if the job failed. `isComplete` is true if every object was copied or moved. */
+  /**
+   * Called when objects may have changed, even after a failure. `isComplete` is true if every object was copied or
+   * moved.
+   */
   onChanged: (isComplete: boolean) => void;
   onClose: () => void;
 }

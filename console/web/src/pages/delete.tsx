@@ -14,7 +14,10 @@ interface DeleteDialogProps {
   onClose: () => void;
 }
 
-/** Returns the folders' object count as text. Lists only one page per folder, so large counts are a lower bound. */
+/**
+ * Returns the number of objects in `folders`, as text. Lists only one page per folder, so a large count is a lower
+ * bound.
+ */
 async function describeObjectCount(bucket: string, folders: ListingEntry[]): Promise<string> {
   let objectCount = 0;
   for (const { key } of folders) {

@@ -162,7 +162,7 @@ function RoleSettings({ name, can }: { name: string; can: PermissionCheck }) {
           items={[
             ["ARN", role.arn],
             ["Description", role.description],
-            ["Longest session", formatDuration(role.maxSessionSeconds)],
+            ["Maximum session duration", formatDuration(role.maxSessionSeconds)],
             ["Created", formatDateTime(role.created)],
           ]}
         />
@@ -201,7 +201,7 @@ function RoleSettings({ name, can }: { name: string; can: PermissionCheck }) {
             autofocus
           />
           <Field
-            label="Longest session (seconds)"
+            label="Maximum session duration (seconds)"
             type="number"
             min={3600}
             required

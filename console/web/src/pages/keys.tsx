@@ -38,7 +38,7 @@ export function EncryptionKeyList({ currentUser }: PageProps) {
     <>
       <Heading>Encryption keys</Heading>
       <p class="muted">
-        The cluster's own keys, for SSE-S3 and SSE-KMS. Keys of Vault and AWS KMS are managed in those services.
+        The cluster's own keys, for SSE-S3 and SSE-KMS. Vault and AWS KMS keys are managed in those services.
       </p>
       {isAllowed(currentUser, MANAGE_KEYS_ACTION) && (
         <div class="toolbar">
@@ -74,7 +74,7 @@ export function EncryptionKeyList({ currentUser }: PageProps) {
             label="Key id"
             value={draft.id}
             onInput={(id) => setDraft({ ...draft, id })}
-            hint="Letters, digits, and - _ . Requests name the key by this id."
+            hint="Letters, digits, hyphens, underscores and dots. Requests refer to the key by this id."
             autofocus
             required
           />
@@ -189,7 +189,7 @@ export function EncryptionKeyPage({ params, currentUser }: PageProps) {
           {pendingAction === "delete" && (
             <>
               <p>
-                To count these objects first:
+                To count the objects that use this key, run:
                 <AdminCommand words={["kms", "usage", id]} />
               </p>
               <Field

@@ -61,7 +61,8 @@ function describeOutage(node: Node, outAfterMs: number | null): string {
 }
 
 /**
- * Matches health notes that `Problems` already lists as separate entries. Must match the wording in the `report` crate.
+ * Matches the health notes that `Problems` already lists as separate entries. Keep it in sync with the wording of the
+ * notes in the Rust crate `report`.
  */
 const DUPLICATE_NOTE_PATTERN = /^(disk (is )?out of service|new disks (are )?wait|node \d+ was taken out)/i;
 

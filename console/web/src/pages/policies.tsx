@@ -51,7 +51,7 @@ export function Policies({ entity, can }: { entity: EntityRef; can: PermissionCh
     <Section title="Policies">
       <LoadStatus load={policies} />
       <ErrorNotice error={error} />
-      {policies.value && attached.length + inline.length === 0 && <p>No policies of its own.</p>}
+      {policies.value && attached.length + inline.length === 0 && <p>No attached or inline policies.</p>}
       <ul class="item-list">
         {attached.map(({ name, arn }) => (
           <li key={arn}>

@@ -132,7 +132,7 @@ function RequestDetails({ entry }: { entry: AuditEntry }) {
     ["Access key", entry.access_key],
     ["Source", entry.source],
     ["User agent", entry.user_agent],
-    ["Received, sent", `${formatBytes(entry.bytes_in ?? 0)}, ${formatBytes(entry.bytes_out ?? 0)}`],
+    ["Transferred", `${formatBytes(entry.bytes_in ?? 0)} received, ${formatBytes(entry.bytes_out ?? 0)} sent`],
   ];
   return <DetailList items={fields} />;
 }

@@ -1,4 +1,4 @@
-// The cluster's other processes and background work: metadata replicas, gateways, backups and event delivery.
+// The Services page: metadata replicas, gateways, backups and event delivery.
 
 import { useState } from "preact/hooks";
 import { type Backup, backUpMetadata, type Cluster, getServices, type Replica } from "../lib/admin.ts";
@@ -67,7 +67,7 @@ function Replicas({ replicas }: { replicas: Replica[] }) {
           { label: "Address", class: "key", cell: ({ address }) => address },
           { label: "Groups", class: "wide-only", cell: ({ groups }) => formatGroupIds(groups) },
           {
-            label: "Leads",
+            label: "Leader of",
             class: "wide-only",
             cell: ({ groups }) => formatGroupIds(groups.filter(({ leader }) => leader)),
           },
@@ -101,7 +101,7 @@ function MetadataGroups({ cluster }: { cluster: Cluster }) {
               <Status kind={group.voters_there === group.voters_total ? "ok" : "warning"}>{group.voters}</Status>
             ),
           },
-          { label: "May lose", cell: (group) => pluralize(group.may_lose, "replica") },
+          { label: "Failure tolerance", cell: (group) => pluralize(group.may_lose, "replica") },
         ]}
       />
     </Section>
@@ -135,7 +135,7 @@ function Gateways({ cluster: { leases } }: { cluster: Cluster }) {
       {silentLeases.length > 0 && (
         <div class="guide">
           <p>
-            The space of deleted objects is not freed while a gateway does not respond. Restart it or, if it is
+            While a gateway is not responding, the space of deleted objects is not freed. Restart the gateway. If it is
             permanently gone, run:
             {silentLeases.map(({ gateway }) => (
               <AdminCommand key={gateway} words={["gateway", "forget", gateway]} />
@@ -161,7 +161,7 @@ function Backups({ backups, canBackUp, reload }: { backups: Backup[]; canBackUp:
     <Section title="Metadata backups">
       <p class="muted">
         Gateways back up the metadata to the nodes' disks. Restoring a backup requires the cluster key, so keep a copy
-        of it elsewhere.
+        of the key elsewhere.
       </p>
       {backups.length === 0 && (
         <p>

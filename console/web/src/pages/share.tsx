@@ -20,8 +20,8 @@ const LIFETIMES = [
 const FILES_MAX = 10_000;
 
 /**
- * Returns credentials that stay valid for `seconds`, if there are any. A link stops working when the credentials that
- * signed it expire.
+ * Returns credentials that stay valid for `lifetimeSeconds`, if there are any. A link stops working when the
+ * credentials that signed it expire.
  */
 export function credentialsValidFor(lifetimeSeconds: number): Credentials | undefined {
   const signInCredentials = getSignInCredentials();
@@ -70,9 +70,7 @@ export function ShareDialog({ bucket, folder, entries, onClose, versionId }: Sha
         ))}
       </fieldset>
       {expiresTooSoon && (
-        <p class="notice">
-          Your temporary credentials expire sooner, and the link would expire with them. Choose a shorter duration.
-        </p>
+        <p class="notice">Your temporary credentials would expire before the link does. Choose a shorter duration.</p>
       )}
       {!credentials && !expiresTooSoon && (
         <SecretKeyPrompt
@@ -102,7 +100,7 @@ function LinkNotes({ expires, subject }: { expires: Date; subject: string }) {
       <p>
         Anyone with this link can read {subject} until <strong>{formatExpiry(expires)}</strong>, without signing in.
       </p>
-      <p class="muted small">To revoke it earlier, you must replace your secret key, which revokes all your links.</p>
+      <p class="muted small">To revoke the link earlier, replace your secret key. This revokes all your links.</p>
     </>
   );
 }
@@ -247,8 +245,8 @@ function FolderLink({ bucket, folder, entries, lifetimeSeconds, credentials }: F
         />
         {link.url && (
           <p class="muted small">
-            The link opens a page that lists them. The page is stored in the same folder as “{link.pageName}”. Delete it
-            after the link expires.
+            The link opens a page that lists the files. The page is stored in the same folder as “{link.pageName}”.
+            Delete it after the link expires.
           </p>
         )}
       </>

@@ -33,8 +33,8 @@ export function TrafficSection() {
     <Section title="Activity">
       <div class="toolbar spread">
         <p class="muted">
-          S3 requests to this gateway{traffic && ` (${traffic.gateway})`}, since it started. Capacity is that of the
-          whole cluster.
+          S3 requests to this gateway{traffic && ` (${traffic.gateway})`}, since it started. The capacity chart covers
+          the whole cluster.
         </p>
         <Select label="Period" value={periodSeconds} options={Object.entries(PERIODS)} onChange={setPeriodSeconds} />
       </div>

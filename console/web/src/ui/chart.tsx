@@ -14,8 +14,11 @@ interface ChartProps<Point> {
   /** The lines to draw. A null value leaves a gap in its line. */
   series: { label: string; value: (point: Point) => number | null }[];
   format: (value: number) => string;
-  /** The value axis reaches at least this far, so that small fluctuations on an idle system do not fill the chart. */
+  /**
+   * The value axis covers at least 0 to this value, so that small fluctuations on an idle system do not fill the chart.
+   */
   minRange: number;
+  /** Whether the ticks are round numbers of KiB, MiB and so on. */
   isBinary?: boolean;
   startMs: number;
   endMs: number;

@@ -17,8 +17,8 @@ export function Dialog({ title, onClose, children, isWide }: DialogProps) {
   useEffect(() => {
     const opener = document.activeElement;
     ref.current?.showModal();
-    // Focus the autofocus field now. It could not take the focus while the dialog was closed, and `showModal` focuses
-    // the close button.
+    // `showModal` focuses the close button, so move the focus to the autofocus field. That field could not take the
+    // focus while the dialog was closed.
     ref.current?.querySelector<HTMLElement>("[data-autofocus]")?.focus();
     return () => {
       if (opener instanceof HTMLElement) opener.focus();
@@ -39,7 +39,7 @@ export function Dialog({ title, onClose, children, isWide }: DialogProps) {
 
 interface ConfirmDialogProps {
   title: string;
-  /** Describes what will happen. */
+  /** The dialog's body, which explains the action or asks for its input. */
   children: ComponentChildren;
   confirmLabel: string;
   isDangerous?: boolean;

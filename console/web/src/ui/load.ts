@@ -12,7 +12,10 @@ export interface LoadState<T> {
   reload: () => void;
 }
 
-/** Loads whenever an input changes. If `intervalMs` is set, also polls at that interval while the tab is visible. */
+/**
+ * Calls `load` on mount and whenever one of `inputs` changes. If `intervalMs` is set, also polls at that interval while
+ * the tab is visible.
+ */
 export function useLoad<T>(load: (signal: AbortSignal) => Promise<T>, inputs: Inputs, intervalMs = 0): LoadState<T> {
   const [state, setState] = useState<{ inputsKey: string; value?: T; error?: unknown; isLoading: boolean }>({
     inputsKey: "",
@@ -25,7 +28,7 @@ export function useLoad<T>(load: (signal: AbortSignal) => Promise<T>, inputs: In
     let timer: ReturnType<typeof setTimeout> | undefined;
     const poll = async () => {
       timer = undefined;
-      // In a hidden tab, skip only polls. A one-time load must run, because nothing would retry it.
+      // Skip polling while the tab is hidden. A one-time load still runs, because nothing would retry it.
       if (!document.hidden || !intervalMs) {
         setState((previous) =>
           previous.inputsKey === inputsKey ? { ...previous, isLoading: true } : { inputsKey, isLoading: true },
@@ -148,7 +151,10 @@ export function usePermissions(scope: PermissionScope) {
   return { ...loaded, can };
 }
 
-/** Returns the last error, for display, and a function that runs a change and calls `onDone` if it succeeds. */
+/**
+ * Returns `[error, runAction]`. `runAction` runs a change and calls `onDone` if it succeeds. If the change fails,
+ * `error` holds the failure.
+ */
 export function useAction(onDone: () => void): [unknown, (change: () => Promise<unknown>) => Promise<void>] {
   const [error, setError] = useState<unknown>();
   const runAction = async (change: () => Promise<unknown>) => {

@@ -15,7 +15,10 @@ export interface Column<Row> {
 }
 
 interface TableProps<Row> {
-  /** The first column whose class is not `select` is the row header. `false` entries are omitted. */
+  /**
+   * Columns that are `false` are omitted. The first column, not counting a checkbox column (class `select`), holds the
+   * row headers.
+   */
   columns: (Column<Row> | false)[];
   rows: Row[];
   rowKey: (row: Row, index: number) => string | number;

@@ -151,7 +151,7 @@ export function identitySteps(page, cluster, { newPage, inspect }) {
       await confirm("Save");
       await text("user/carol");
       await button("Edit role").click();
-      await fill({ Description: "Training jobs", "Longest session (seconds)": "7200" });
+      await fill({ Description: "Training jobs", "Maximum session duration (seconds)": "7200" });
       await confirm("Save");
       await text("2 hours");
       await inspect(page, "role");

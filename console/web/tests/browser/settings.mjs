@@ -40,7 +40,7 @@ export function settingsSteps(page, cluster) {
       await fill({
         Name: "old versions",
         "Delete noncurrent versions after (days)": "7",
-        "Noncurrent versions to keep regardless": "3",
+        "Noncurrent versions to always keep": "3",
       });
       await confirm("Save");
       match(await read("?lifecycle"), /<NewerNoncurrentVersions>3</);

@@ -32,8 +32,8 @@ export function EncryptionSettings({ bucket, currentUser, can }: SettingProps) {
   return (
     <Section title="Default encryption">
       <p>
-        Applies to new objects whose upload names no encryption. To encrypt existing objects, an operator runs{" "}
-        <code>tenfour admin encrypt --bucket {bucket}</code>.
+        Applies to new objects that are uploaded without encryption headers. To encrypt existing objects, an operator
+        runs <code>tenfour admin encrypt --bucket {bucket}</code>.
       </p>
       <LoadStatus load={encryptionLoad} />
       {storedEncryption && (
@@ -96,7 +96,7 @@ function EncryptionDialog({ currentUser, storedEncryption, onSave, onClose }: En
             onInput={(keyId) => update({ keyId })}
             suggestions={keyIds}
             placeholder="default"
-            hint="A key of the cluster, of Vault or of AWS KMS."
+            hint="The id of a key stored in this cluster, Vault or AWS KMS."
           />
           <Checkbox checked={draft.usesBucketKey} onChange={(usesBucketKey) => update({ usesBucketKey })}>
             Use a bucket key, for fewer requests to an external key service

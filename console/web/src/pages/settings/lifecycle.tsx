@@ -129,7 +129,7 @@ function RuleForm({ rule, update }: RuleFormProps<LifecycleRule>) {
           {...fieldProps("noncurrentDays")}
         />
         <Field
-          label="Noncurrent versions to keep regardless"
+          label="Noncurrent versions to always keep"
           type="number"
           min={1}
           placeholder="none"

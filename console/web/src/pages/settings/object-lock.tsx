@@ -10,9 +10,8 @@ import type { SettingProps } from "./props.ts";
 const MODES: Record<string, string> = { "": "None", GOVERNANCE: "Governance", COMPLIANCE: "Compliance" };
 const MODE_EFFECTS: Record<string, string> = {
   "": "New versions are locked only if their upload requests it.",
-  GOVERNANCE: "Until its retention ends, only users with s3:BypassGovernanceRetention can delete a new version.",
-  COMPLIANCE:
-    "Until its retention ends, nobody can delete a new version, not even root, and its space cannot be freed.",
+  GOVERNANCE: "Only users with s3:BypassGovernanceRetention can delete a new version before its retention ends.",
+  COMPLIANCE: "Nobody, not even root, can delete a new version or free its space before its retention ends.",
 };
 
 const describeRetention = ({ mode, period, unit }: ObjectLock): string =>

@@ -6,6 +6,6 @@ export interface SettingProps {
   bucket: string;
   currentUser: Whoami;
   can: PermissionCheck;
-  /** The ARNs that notification rules may name. */
+  /** The ARNs of the targets that notification rules can send events to. */
   eventTargets: string[];
 }

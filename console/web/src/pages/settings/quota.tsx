@@ -72,7 +72,7 @@ function QuotaDialog({
   onClose: () => void;
 }) {
   const storedLimitBytes = usage.quota_bytes;
-  // Start with the largest unit in which the saved limit is a whole number.
+  // Start with the largest unit in which the stored limit is a whole number.
   const [unitBytes, setUnitBytes] = useState(
     () =>
       (storedLimitBytes ? UNITS.findLast(([bytes]) => storedLimitBytes % Number(bytes) === 0)?.[0] : undefined) ??
@@ -115,7 +115,9 @@ function QuotaDialog({
         value={objectCountText}
         onInput={setObjectCountText}
       />
-      {isExceeded && <p class="notice">The bucket already holds more. Nothing is deleted, but uploads are rejected.</p>}
+      {isExceeded && (
+        <p class="notice">The bucket already exceeds this quota. Nothing is deleted, but uploads are rejected.</p>
+      )}
     </ConfirmDialog>
   );
 }
