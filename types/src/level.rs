@@ -132,6 +132,10 @@ pub const REMOTES_LEVEL: Level = Level(4);
 /// ([`crate::direct`]).
 pub const DIRECT_READS_LEVEL: Level = Level(4);
 
+/// From this level on, a split divides the parent group's quota shares even if the usage of the
+/// moving keys is unknown.
+pub const SPLIT_SHARES_LEVEL: Level = Level(4);
+
 /// The number of variants of a serialized enum at each released feature level, starting with
 /// [`Level::FIRST`].
 #[derive(Clone, Copy, Debug)]

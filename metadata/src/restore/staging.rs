@@ -208,7 +208,14 @@ impl StagedReplica {
         for (child, parent) in &self.unstarted_child_groups {
             let child = MetaGroupId(*child);
             let fences = pending_fences(cluster_tables, *parent, usize::MAX)?;
-            let is_split_fence = |fence: &Fence| matches!(fence, Fence::Split { child: split_child, .. } if *split_child == child);
+            let is_split_fence = |fence: &Fence| {
+                matches!(
+                    fence,
+                    Fence::Split { child: split_child, .. }
+                    | Fence::SplitWithShares { child: split_child, .. }
+                        if *split_child == child
+                )
+            };
             let Some((fence_number, _)) = fences.iter().find(|(_, fence)| is_split_fence(fence))
             else {
                 return Ok(Some(child));

@@ -410,6 +410,15 @@ pub enum Fence {
         /// The config version that announces the split.
         config_version: ConfigVersion,
     },
+    /// Replaces `Split` from feature level 4 on. They differ only if the usage of the moving keys
+    /// was not counted in advance: this fence then gives each group half of every quota share,
+    /// whereas `Split` leaves the child without a limit.
+    SplitWithShares {
+        parent: MetaGroupId,
+        child: MetaGroupId,
+        key_slot_owners: Vec<MetaGroupId>,
+        config_version: ConfigVersion,
+    },
 }
 
 /// Maximum number of slot moves per fence. This keeps the fence's Raft entry far below the size

@@ -17,6 +17,7 @@ use tenfour_metadata_client::api::cluster::{
     SPLIT_THRESHOLD_OBJECTS_DEFAULT, Split, SplitHistory, SplitPhase, Splits,
 };
 use tenfour_metadata_client::api::index::Fence;
+use tenfour_types::level::SPLIT_SHARES_LEVEL;
 use tenfour_types::{ConfigVersion, MetaGroupId};
 
 /// The assignment of key slots to groups. Stored only after the first split.
@@ -215,12 +216,22 @@ pub(super) fn divide_key_slots(
     assignment.split_history.last_split_version = split_version;
     assignment.split_history.parents.insert(child, row.parent);
     let (parent, slots) = (row.parent, assignment.group_by_key_slot.clone());
-    txn.append_fence(&Fence::Split {
-        parent,
-        child,
-        key_slot_owners: slots,
-        config_version: split_version,
-    })?;
+    let fence = if txn.cluster_feature_level >= SPLIT_SHARES_LEVEL {
+        Fence::SplitWithShares {
+            parent,
+            child,
+            key_slot_owners: slots,
+            config_version: split_version,
+        }
+    } else {
+        Fence::Split {
+            parent,
+            child,
+            key_slot_owners: slots,
+            config_version: split_version,
+        }
+    };
+    txn.append_fence(&fence)?;
     // The child starts with the parent's state as of this fence.
     row.split_fence = Some(txn.counters.last_fence_number);
     rows::put(

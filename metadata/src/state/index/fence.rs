@@ -40,6 +40,10 @@ pub(super) fn apply(
     | Fence::Split {
         key_slot_owners: slots,
         ..
+    }
+    | Fence::SplitWithShares {
+        key_slot_owners: slots,
+        ..
     } = fence
     {
         reject!(split::check_key_slot_count(slots));
@@ -68,7 +72,16 @@ pub(super) fn apply(
             child,
             key_slot_owners: slots,
             config_version,
-        } => split::apply_split(txn, *child, slots, *config_version)?,
+        }
+        | Fence::SplitWithShares {
+            parent: _,
+            child,
+            key_slot_owners: slots,
+            config_version,
+        } => {
+            let always_divides_shares = matches!(fence, Fence::SplitWithShares { .. });
+            split::apply_split(txn, *child, slots, *config_version, always_divides_shares)?;
+        }
         Fence::LeaseGranted(lease) => {
             // The holder of a new lease has read nothing yet, so it can never need data that was
             // overwritten or deleted before this log index.
@@ -129,8 +142,10 @@ pub(super) fn apply(
             )?;
         }
     }
-    if matches!(fence, Fence::LeaseEnded(_) | Fence::Split { .. })
-        && pins::any_pins_exist(txn.table)?
+    if matches!(
+        fence,
+        Fence::LeaseEnded(_) | Fence::Split { .. } | Fence::SplitWithShares { .. }
+    ) && pins::any_pins_exist(txn.table)?
     {
         let id = CommandId {
             lease: LeaseId(0),

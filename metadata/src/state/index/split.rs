@@ -80,6 +80,7 @@ pub(super) fn apply_split(
     child: MetaGroupId,
     assignment: &[MetaGroupId],
     split_version: ConfigVersion,
+    always_divides_shares: bool,
 ) -> Result<(), TableError> {
     let own_group_id = txn.head.group;
     let (old_slots, new_slots) = (
@@ -113,6 +114,10 @@ pub(super) fn apply_split(
         leaving::split_usage(txn.table)?;
     } else {
         leaving::restart_usage_backfill(txn.table)?;
+        if always_divides_shares {
+            // All usage counts are zero now, so each group gets half of every share.
+            leaving::split_usage(txn.table)?;
+        }
     }
     txn.table
         .remove(Space::State, &keys::state(tag::LEAVING_KEYS));

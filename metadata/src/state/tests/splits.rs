@@ -1,23 +1,25 @@
 //! Tests of metadata group splits: every row ends up in exactly one of the two groups, and each
 //! group serves its half of the keys.
 
+use super::cluster::GroupZero;
 use super::{
     BUCKET, GROUP, MIB, Replica, complete_command, create_upload_command, delete_command, etag, id,
     key, manifest, part_command, put_command, stripe,
 };
 use crate::state::{
     convert_to_child_tables, is_moving_usage_counted, is_stripe_index_consistent, is_trimmed,
-    is_usage_consistent, split_log_index,
+    is_usage_consistent, pending_fences, split_log_index,
 };
 use crate::table::Space;
 use std::collections::BTreeMap;
+use tenfour_metadata_client::api::cluster::ClusterCommand;
 use tenfour_metadata_client::api::index::{
     BucketUsage, Fence, IndexCommand, IndexQuery, IndexRejection, IndexResponse, ListEntry,
     ListRequest, Precondition, QuotaShare, StripeState, Usage,
 };
 use tenfour_types::limits::KEY_SLOTS;
 use tenfour_types::{
-    Body, ConfigVersion, Extent, MetaGroupId, ObjectKey, StripeId, UploadId, key_slot,
+    Body, ConfigVersion, Extent, Level, MetaGroupId, ObjectKey, StripeId, UploadId, key_slot,
 };
 
 const CHILD: MetaGroupId = MetaGroupId(2);
@@ -431,4 +433,57 @@ fn both_groups_recount_if_usage_of_moved_keys_is_unknown() {
         child.apply(&envelope).is_ok(),
         "the child should accept the command that the parent rejected, under the same id"
     );
+}
+
+#[test]
+fn split_with_unknown_usage_halves_quota_shares_from_level_4() {
+    // Below level 4, the result must equal that of the released versions.
+    for (level, expected_limits) in [(3, [Some(11), None]), (4, [Some(5), Some(6)])] {
+        let mut group_0 = GroupZero::at_feature_level(Level(level));
+        let child_group = MetaGroupId(3);
+        for command in [
+            ClusterCommand::SplitGroup { group: GROUP },
+            ClusterCommand::ReportSplitCopy {
+                group: child_group,
+                replica: 1,
+                has_copy: true,
+            },
+            ClusterCommand::DivideGroup {
+                group: child_group,
+                voters: [1].into(),
+            },
+        ] {
+            group_0.run(command).unwrap();
+        }
+        let (_, split_fence) = pending_fences(&group_0.table, GROUP, usize::MAX)
+            .unwrap()
+            .into_iter()
+            .find(|(_, fence)| matches!(fence, Fence::Split { .. } | Fence::SplitWithShares { .. }))
+            .unwrap();
+
+        let mut parent = Replica::new();
+        parent.count_usage(u32::MAX);
+        let share = QuotaShare {
+            objects: Some(11),
+            bytes: None,
+        };
+        parent.fence(Fence::QuotaShares {
+            bucket: BUCKET,
+            revision: 4,
+            shares: vec![(GROUP, share)],
+        });
+        parent.fence(split_fence);
+        let mut child = Replica {
+            table: parent.table.clone(),
+            applied_index: parent.applied_index,
+            last_fence_number: parent.last_fence_number,
+            changes_per_command: Vec::new(),
+        };
+        convert_to_child_tables(&mut child.table, child_group).unwrap();
+        let limits = [parent, child].map(|mut replica| {
+            replica.count_usage(u32::MAX);
+            bucket_usage(&replica).share.objects
+        });
+        assert_eq!(limits, expected_limits, "level {level}");
+    }
 }
