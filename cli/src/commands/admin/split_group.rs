@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::ClusterCommand;
-use tenfour_metadata_client::api::cluster::{ClusterSuccess, Splits};
+use tenfour_metadata_client::api::cluster::{ClusterSuccess, SplitHistory, Splits};
 use tenfour_report::splitting::{self, object_counts, to_text};
 use tenfour_types::{MetaGroupId, Scaled};
 
@@ -80,21 +80,22 @@ pub(super) async fn run(session: &Session, arguments: SplitGroupArguments) -> Re
         );
         return Ok(());
     }
-    match metadata
+    let new_group = match metadata
         .cluster_command(ClusterCommand::SplitGroup { group })
         .await?
     {
-        Ok(ClusterSuccess::Group(new_group)) => outln!(
-            session,
-            "splitting metadata group {}; the new group is {}. `tenfour status` shows the progress",
-            group.0,
-            new_group.0
-        ),
+        Ok(ClusterSuccess::Group(new_group)) => new_group,
         Ok(_) => bail!("unexpected response type from the metadata service"),
         Err(error) => bail!("failed to start the split: {error}"),
-    }
+    };
+    outln!(
+        session,
+        "splitting metadata group {}; the new group is {}. `tenfour status` shows the progress",
+        group.0,
+        new_group.0
+    );
     if arguments.wait {
-        wait_for_split(session, &metadata).await
+        wait_for_split(session, &metadata, group, new_group).await
     } else {
         Ok(())
     }
@@ -141,16 +142,67 @@ fn print_groups(
         .for_each(|split| outln!(session, "{split}"));
 }
 
-/// Waits until no split is in progress.
-async fn wait_for_split(session: &Session, metadata: &Metadata) -> Result<()> {
+/// Waits until the split of `parent` has ended. Fails if it was cancelled.
+async fn wait_for_split(
+    session: &Session,
+    metadata: &Metadata,
+    parent: MetaGroupId,
+    child: MetaGroupId,
+) -> Result<()> {
     let mut last_reported_progress = String::new();
-    while let Some(progress) = to_text(&splitting::fetch(metadata).await?) {
+    loop {
+        let mut splits = splitting::fetch(metadata).await?;
+        // Ignore a later split, which may have started since the last poll.
+        splits.current = splits
+            .current
+            .filter(|split| (split.parent, split.child) == (parent, child));
+        let Some(progress) = to_text(&splits) else {
+            break;
+        };
         if progress != last_reported_progress {
             noteln!(session, "{progress}");
             last_reported_progress = progress;
         }
         tokio::time::sleep(POLL_INTERVAL.scaled()).await;
     }
+    let config = metadata.refresh_config().await?;
+    ensure_not_cancelled(&config.split_history, parent, child)?;
     outln!(session, "the split is complete");
     Ok(())
+}
+
+/// Fails unless an ended split created `child`. After a cancellation, the split of another group
+/// can reuse the child's number, so the parent must match too.
+fn ensure_not_cancelled(
+    history: &SplitHistory,
+    parent: MetaGroupId,
+    child: MetaGroupId,
+) -> Result<()> {
+    if history.parents.get(&child) != Some(&parent) {
+        bail!(
+            "the split was cancelled; metadata group {} keeps all its keys",
+            parent.0
+        );
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn split_is_complete_only_if_its_parent_created_the_child() {
+        let history = SplitHistory {
+            parents: [(MetaGroupId(3), MetaGroupId(1))].into(),
+            ..SplitHistory::default()
+        };
+        let is_complete = |(parent, child)| {
+            ensure_not_cancelled(&history, MetaGroupId(parent), MetaGroupId(child)).is_ok()
+        };
+        assert_eq!(
+            [(1, 3), (1, 4), (2, 3)].map(is_complete),
+            [true, false, false]
+        );
+    }
 }
