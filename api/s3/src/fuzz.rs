@@ -134,7 +134,6 @@ pub fn request(bytes: &[u8]) -> bool {
         region: "us-east-1".into(),
         sigv2,
         domain: domain(),
-        is_tls: false,
     };
     let [v2_disabled, v2_presigned_only, v2_enabled] = [SigV2::Off, SigV2::Presigned, SigV2::On]
         .map(|sigv2| admit(&mut parts.clone(), &rules(sigv2)).ok());

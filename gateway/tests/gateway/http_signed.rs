@@ -11,7 +11,7 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::{Request, StatusCode};
 use tenfour_client::S3;
 use tenfour_metadata_client::api::BucketState;
-use tenfour_s3::{HttpConfig, SigV2, TlsFiles};
+use tenfour_s3::{HttpConfig, SigV2, TlsFiles, TrustedProxies};
 use time::format_description::well_known::Rfc3339;
 use time::{Duration, OffsetDateTime};
 
@@ -281,6 +281,34 @@ async fn form_violating_its_policy_is_denied() {
     );
     assert_eq!(server.model.object_and_upload_counts(), (0, 0));
     server.stop().await;
+}
+
+#[tokio::test]
+async fn location_scheme_is_taken_only_from_trusted_proxies() {
+    for (trusted_network, forwarded_scheme, expected_scheme) in [
+        ("203.0.113.0/24", Some("https"), "http"),
+        ("127.0.0.0/8", None, "https"),
+        ("127.0.0.0/8", Some("http"), "http"),
+    ] {
+        let config = HttpConfig {
+            proxies: TrustedProxies::new(&[trusted_network], true).unwrap(),
+            ..HttpConfig::default()
+        };
+        let server = server_with_bucket(config).await;
+        let mut request =
+            sigv2_form_request(ALICE, OffsetDateTime::now_utc() + Duration::HOUR, &[]);
+        if let Some(scheme) = forwarded_scheme {
+            request
+                .headers_mut()
+                .insert("x-forwarded-proto", scheme.parse().unwrap());
+        }
+        let response = send(server.address, request).await;
+        assert_eq!(
+            response.headers["location"].to_str().unwrap(),
+            format!("{expected_scheme}://s3.example.com:81/photos/a%20b/%C3%A4")
+        );
+        server.stop().await;
+    }
 }
 
 #[tokio::test]

@@ -60,8 +60,6 @@ pub struct RequestRules {
     pub sigv2: SigV2,
     /// The domain for virtual-hosted-style buckets.
     pub domain: Option<String>,
-    /// Whether requests arrive over TLS.
-    pub is_tls: bool,
 }
 
 /// How a request is signed.

@@ -10,7 +10,6 @@ pub(super) fn request_rules(sigv2: SigV2) -> RequestRules {
         region: "us-east-1".into(),
         sigv2,
         domain: Some("s3.example:9000".into()),
-        is_tls: false,
     }
 }
 

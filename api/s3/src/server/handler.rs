@@ -111,7 +111,6 @@ impl Handler {
                 .as_deref()
                 .map(host::validate_domain)
                 .transpose()?,
-            is_tls: config.tls.is_some(),
         };
         let token_service = Arc::new(TokenService::new(config.rdma_tokens.clone()));
         let operations = Operations::new(backend.clone(), &rules, token_service.clone());

@@ -1,7 +1,7 @@
 //! Handler for PostObject (browser form uploads).
 
 use super::encryption::to_header_map;
-use super::operations::{DEFAULT_CHECKSUM, Operations, access_request};
+use super::operations::{DEFAULT_CHECKSUM, Operations, access_request, request_url};
 use super::settings::parse_document;
 use super::tagging::parse_tags;
 use super::translate;
@@ -124,7 +124,7 @@ impl Operations {
         let mut response =
             S3Response::with_headers(PostObjectOutput::default(), response_header_map);
         response.extensions.insert(PostedObject {
-            url: self.request_url(&request),
+            url: request_url(&request),
             bucket: bucket.clone(),
             key: key.to_owned(),
             etag: format!("\"{}\"", stored_object.summary.etag),

@@ -16,7 +16,7 @@ use tenfour_ops::Backend;
 use tenfour_ops::copy::CopyLimiter;
 use tenfour_ops::lifecycle::RulesCache;
 use tenfour_ops::rejection::slow_down;
-use tenfour_ops::requester::{AccessRequest, Requester};
+use tenfour_ops::requester::{AccessRequest, RequestContext, Requester};
 use tenfour_ops::transfer::{SourceError, WriteError};
 use tenfour_types::ChecksumKind;
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -34,7 +34,6 @@ pub struct Operations {
     pub(super) backend: Arc<dyn Backend>,
     pub(super) region: Arc<str>,
     pub(super) domain: Option<Arc<str>>,
-    pub(super) is_tls: bool,
     pub(super) copy_limiter: Arc<CopyLimiter>,
     pub(super) rdma_token_service: Arc<TokenService>,
     pub(super) lifecycle_cache: Arc<RulesCache>,
@@ -48,14 +47,13 @@ impl Operations {
         token_service: Arc<TokenService>,
     ) -> Self {
         let copy_limiter = Arc::new(CopyLimiter::new(backend.memory_bytes()));
-        let (region, is_tls) = (rules.region.as_str().into(), rules.is_tls);
+        let region = rules.region.as_str().into();
         let domain = rules.domain.as_deref().map(Arc::from);
         let anonymous_upload_permits = Arc::new(Semaphore::new(ANONYMOUS_UPLOADS_MAX));
         Self {
             backend,
             region,
             domain,
-            is_tls,
             copy_limiter,
             rdma_token_service: token_service,
             lifecycle_cache: Arc::default(),
@@ -94,19 +92,20 @@ impl Operations {
                 .map_or("", |user| user.display_name.as_str()),
         )
     }
+}
 
-    /// Reconstructs the URL that the client used, without its query. The scheme comes from
-    /// `X-Forwarded-Proto` if present, since a proxy may have terminated TLS.
-    pub(super) fn request_url<T>(&self, request: &S3Request<T>) -> String {
-        let forwarded_scheme = header(request, "x-forwarded-proto")
-            .filter(|scheme| ["http", "https"].contains(scheme));
-        let scheme = forwarded_scheme.unwrap_or(if self.is_tls { "https" } else { "http" });
-        format!(
-            "{scheme}://{}{}",
-            header(request, "host").unwrap_or_default(),
-            request.uri.path()
-        )
-    }
+/// Reconstructs the URL that the client used, without its query.
+pub(super) fn request_url<T>(request: &S3Request<T>) -> String {
+    let is_tls = request
+        .extensions
+        .get::<RequestContext>()
+        .is_some_and(|context| context.is_tls);
+    let scheme = if is_tls { "https" } else { "http" };
+    format!(
+        "{scheme}://{}{}",
+        header(request, "host").unwrap_or_default(),
+        request.uri.path()
+    )
 }
 
 /// Returns the requester, which the access check stored in the request's extensions.

@@ -2,7 +2,7 @@
 
 use super::encryption::to_header_map;
 use super::objects::parse_copy_source;
-use super::operations::{Operations, access_request};
+use super::operations::{Operations, access_request, request_url};
 use super::translate::{
     self, ChecksumFields, algorithm_to_dto, checksum_type_to_dto, etag_to_dto,
     parse_upload_checksum, timestamp_to_dto,
@@ -256,7 +256,7 @@ impl Operations {
         request: S3Request<CompleteMultipartUploadInput>,
     ) -> S3Result<S3Response<CompleteMultipartUploadOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let location = self.request_url(&request);
+        let location = request_url(&request);
         let input = request.input;
         let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
         let upload_id = translate::parse_upload_id(&input.upload_id).map_err(to_s3_error)?;
