@@ -2,8 +2,8 @@
 //! ([`super::threads`]) waits on each channel, and dispatches completions to their connections.
 //!
 //! A caller that waits for a completion may also poll the queue directly (`poll_all`); a lock keeps
-//! completions in order. Once a queue is empty, the task keeps polling it for `busy_poll_duration`
-//! before it sleeps.
+//! completions in order. Once all its queues are empty, the task keeps polling them for
+//! `busy_poll_duration` before it sleeps.
 //!
 //! Invariant: each queue's completions are handled sequentially, in queue order.
 
@@ -202,16 +202,27 @@ impl Poller {
             tracing::error!(%error, "failed to arm an RDMA completion queue");
         }
         // Drain the queue after arming it, since completions that arrived before it was armed raise
-        // no event.
+        // no event. Poll the other queues too: their events are not read until this loop ends, which
+        // it may never do under load.
         let mut last_completion_at = Instant::now();
         loop {
-            match queue.poll_once() {
+            match self.poll_each_queue_once() {
                 0 if last_completion_at.elapsed() >= self.busy_poll_duration => return,
                 0 => {}
                 _ => last_completion_at = Instant::now(),
             }
             tokio::task::yield_now().await;
         }
+    }
+
+    /// Handles up to one batch of completions per queue, and returns how many it handled.
+    fn poll_each_queue_once(&self) -> usize {
+        // The list is not locked while completion handlers run.
+        let queue_at = |index: usize| self.queues.lock().get(index).cloned();
+        (0..)
+            .map_while(queue_at)
+            .map(|queue| queue.poll_once())
+            .sum()
     }
 }
 
