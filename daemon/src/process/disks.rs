@@ -79,22 +79,8 @@ pub async fn resolve_configured_disks<'a>(
     }
     let (mut disks, mut unmounted_error) = (Vec::with_capacity(node_config.disks.len()), None);
     let cluster = node_config.cluster.cluster_id()?;
-    let dirs: Vec<_> = node_config
-        .disks
-        .iter()
-        .map(|section| {
-            (
-                section,
-                inspect_dir(section, cluster, NodeId(node_config.id)),
-            )
-        })
-        .collect();
-    for (section, id) in
-        node_config
-            .disks
-            .iter()
-            .zip(assign_ids(NodeId(node_config.id), &dirs, map)?)
-    {
+    let ids = configured_disk_ids(&node_config.disks, cluster, NodeId(node_config.id), map)?;
+    for (section, id) in node_config.disks.iter().zip(ids) {
         let disk = resolve_disk(node_config, section, id, map, metadata).await?;
         if !map.disks.contains_key(&disk.id)
             && let Err(error) = check_new_disk_is_mounted(section)
@@ -109,6 +95,20 @@ pub async fn resolve_configured_disks<'a>(
         Some(error) if disks.is_empty() => Err(error),
         _ => Ok(disks),
     }
+}
+
+/// Returns the disk id of each section, before any lost disk is replaced. Changes nothing.
+pub(super) fn configured_disk_ids(
+    sections: &[DiskSection],
+    cluster: ClusterId,
+    node: NodeId,
+    map: &ClusterMap,
+) -> Result<Vec<DiskId>> {
+    let dirs: Vec<_> = sections
+        .iter()
+        .map(|section| (section, inspect_dir(section, cluster, node)))
+        .collect();
+    assign_ids(node, &dirs, map)
 }
 
 /// Determines what a disk's directory holds. Returns `Unknown` without reading it if the disk has a

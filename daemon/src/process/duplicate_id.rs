@@ -4,6 +4,7 @@
 //! Without this check, the cluster would mistake this machine for the other one, find that
 //! machine's disks missing, and mark them lost.
 
+use super::disks::configured_disk_ids;
 use crate::config::{DiskSection, NodeFile};
 use anyhow::{Result, bail};
 use futures::future::join_all;
@@ -11,7 +12,7 @@ use std::net::{IpAddr, TcpListener};
 use tenfour_node::store::read_superblock_in;
 use tenfour_placement::{ClusterMap, DiskState};
 use tenfour_rdma::{AdvertisedEndpoint, Endpoint, ListenEndpoint};
-use tenfour_types::{DiskId, NodeId};
+use tenfour_types::{ClusterId, NodeId};
 
 /// Fails if all of these hold: this node's id is registered with other IP addresses, none of the
 /// disks registered under that id is present on this machine, and the node would create new disks.
@@ -49,9 +50,9 @@ pub async fn reject_duplicate_id(
     let is_same_machine = registered_ips
         .iter()
         .any(|address| TcpListener::bind((*address, 0)).is_ok());
-    let would_create_disk = |section: &DiskSection| {
-        section.replace_lost && !is_same_machine || !map.disks.contains_key(&DiskId(section.id))
-    };
+    let would_create_disk = (!is_same_machine
+        && node_config.disks.iter().any(|section| section.replace_lost))
+        || has_unregistered_disk(&node_config.disks, cluster_id, node_id, map)?;
     let is_registered_or_unreadable = |section: &DiskSection| match read_superblock_in(&section.dir)
     {
         Ok(Some(superblock)) => {
@@ -64,7 +65,7 @@ pub async fn reject_duplicate_id(
         .values()
         .any(|disk| disk.node == node_id && disk.state != DiskState::Poisoned);
     if has_registered_disks
-        && node_config.disks.iter().any(would_create_disk)
+        && would_create_disk
         && !node_config.disks.iter().any(is_registered_or_unreadable)
     {
         bail!(
@@ -84,6 +85,17 @@ pub async fn reject_duplicate_id(
     Ok(())
 }
 
+/// Whether any section would get a disk id that the cluster does not know yet.
+fn has_unregistered_disk(
+    sections: &[DiskSection],
+    cluster: ClusterId,
+    node: NodeId,
+    map: &ClusterMap,
+) -> Result<bool> {
+    let ids = configured_disk_ids(sections, cluster, node, map)?;
+    Ok(ids.iter().any(|id| !map.disks.contains_key(id)))
+}
+
 /// Resolves endpoints to IP addresses. Skips socket paths, which do not identify a machine, and
 /// names that no longer resolve.
 async fn resolve_ips(endpoints: impl Iterator<Item = Endpoint>) -> Vec<IpAddr> {
@@ -95,4 +107,35 @@ async fn resolve_ips(endpoints: impl Iterator<Item = Endpoint>) -> Vec<IpAddr> {
         .flatten()
         .filter_map(Endpoint::ip)
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tenfour_placement::Disk;
+    use tenfour_types::DiskId;
+
+    #[test]
+    fn unmounted_disk_with_automatic_id_is_not_a_new_disk() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut map = ClusterMap::default();
+        let disk = Disk {
+            node: NodeId(7),
+            weight: 1,
+            state: DiskState::Up,
+        };
+        map.disks.extend([(DiskId(7001), disk)]);
+        let section = |id: &u32| -> DiskSection {
+            let missing_dir = dir.path().join("missing");
+            toml::from_str(&format!("id = {id}\nfolder = '{}'", missing_dir.display())).unwrap()
+        };
+        let has_new_disk = |ids: &[u32]| {
+            let sections: Vec<_> = ids.iter().map(section).collect();
+            has_unregistered_disk(&sections, ClusterId([1; 16]), NodeId(7), &map).unwrap()
+        };
+        assert!(!has_new_disk(&[0]));
+        assert!(!has_new_disk(&[7001]));
+        assert!(has_new_disk(&[0, 0]));
+        assert!(has_new_disk(&[31]));
+    }
 }
