@@ -139,7 +139,8 @@ impl Counters {
         let mut values = Vec::new();
         let mut add_counter =
             |name: String, value: &AtomicU64| values.push((name, value.load(Ordering::Relaxed)));
-        for (name, stage) in self.stages() {
+        // Hashing overlaps the pipeline's stages, so `stages` does not list it.
+        for (name, stage) in self.stages().into_iter().chain([("hash", &self.hash)]) {
             add_counter(format!("{name}_times"), &stage.count);
             add_counter(format!("{name}_wall_nanos"), &stage.wall_nanos);
             add_counter(format!("{name}_busy_nanos"), &stage.busy_nanos);
@@ -147,6 +148,8 @@ impl Counters {
         for (name, value) in [
             ("puts", &self.puts),
             ("gets", &self.gets),
+            ("hash_bytes", &self.hash_bytes),
+            ("hash_step_bytes", &self.hash_step_bytes),
             ("shared_lookups", &self.shared_lookups),
             ("shared_reads", &self.shared_reads),
             ("batched_fetches", &self.batched_fetches),
@@ -299,4 +302,27 @@ impl<F: Future> Future for TimedFuture<'_, F> {
 
 pub fn increment(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn snapshot_includes_the_hash_counters() {
+        let counters = Counters::default();
+        counters.hash.record_execution(30, 20);
+        counters.hash_bytes.store(400, Ordering::Relaxed);
+        counters.hash_step_bytes.store(100, Ordering::Relaxed);
+        let snapshot = counters.snapshot();
+        for (name, value) in [
+            ("hash_times", 1),
+            ("hash_wall_nanos", 30),
+            ("hash_busy_nanos", 20),
+            ("hash_bytes", 400),
+            ("hash_step_bytes", 100),
+        ] {
+            assert!(snapshot.contains(&(name.to_owned(), value)), "{name}");
+        }
+    }
 }
