@@ -11,7 +11,7 @@ use std::sync::mpsc::sync_channel;
 use std::thread;
 use std::time::Duration;
 
-use tenfour_types::limits::DATA_SHARDS;
+use tenfour_types::limits::{DATA_SHARDS, SHARD_ALIGN_BYTES, TOTAL_SHARDS};
 
 use crate::host_memory::{RegisteredSlice, Registrations};
 use crate::work::{Stripe, Work};
@@ -111,12 +111,12 @@ pub enum DeviceError {
         /// Size of each shard.
         shard_bytes: usize,
     },
-    /// The requested stripes do not fit in the buffer.
-    #[error("{stripes} stripes of {shard_bytes}-byte shards need {} bytes, but the buffer has {bytes}", .stripes * .shard_bytes * 14)]
+    /// The requested stripes or copy do not fit in the buffer, or the shard size is invalid.
+    #[error("{}", memory_error_message(*.stripes, *.shard_bytes, *.bytes))]
     Memory {
-        /// Number of stripes requested.
+        /// Number of stripes requested; 0 for a plain copy.
         stripes: usize,
-        /// Size of each shard.
+        /// Size of each shard, or of the plain copy.
         shard_bytes: usize,
         /// Size of the buffer.
         bytes: usize,
@@ -124,6 +124,22 @@ pub enum DeviceError {
     /// A thread could not be spawned.
     #[error("failed to spawn a GPU thread: {0}")]
     Thread(String),
+}
+
+fn memory_error_message(stripes: usize, shard_bytes: usize, buffer_bytes: usize) -> String {
+    if stripes == 0 {
+        format!("the copy needs {shard_bytes} bytes, but the buffer has {buffer_bytes}")
+    } else if shard_bytes == 0 || !shard_bytes.is_multiple_of(SHARD_ALIGN_BYTES) {
+        format!("the shard size {shard_bytes} is not a positive multiple of {SHARD_ALIGN_BYTES}")
+    } else {
+        let needed_bytes = stripes
+            .saturating_mul(shard_bytes)
+            .saturating_mul(TOTAL_SHARDS);
+        format!(
+            "{stripes} stripes of {shard_bytes}-byte shards need {needed_bytes} bytes, but the \
+             buffer has {buffer_bytes}"
+        )
+    }
 }
 
 impl DeviceError {
@@ -204,5 +220,23 @@ mod tests {
             formatted_panic.unwrap_err().to_string(),
             "the CUDA driver is missing or too old: no cuBar"
         );
+    }
+
+    #[test]
+    fn memory_error_names_its_cause() {
+        for (stripes, shard_bytes, cause) in [
+            (2, 64, "need 1792 bytes"),
+            (2, 0, "shard size 0 "),
+            (2, 65, "shard size 65 "),
+            (0, 1001, "copy needs 1001 bytes"),
+        ] {
+            let message = DeviceError::Memory {
+                stripes,
+                shard_bytes,
+                bytes: 1000,
+            }
+            .to_string();
+            assert!(message.contains(cause), "{message}");
+        }
     }
 }

@@ -282,7 +282,8 @@ impl DeviceMemory {
             || !shard_bytes.is_multiple_of(SHARD_ALIGN_BYTES)
         {
             return Err(DeviceError::Memory {
-                stripes: stripe_count,
+                // A count of 0 would denote a plain copy.
+                stripes: stripe_count.max(1),
                 shard_bytes,
                 bytes: self.bytes,
             });
@@ -322,8 +323,8 @@ impl DeviceMemory {
     fn check_capacity_and_make_current(&self, bytes: usize) -> Result<(), DeviceError> {
         if bytes > self.bytes {
             return Err(DeviceError::Memory {
-                stripes: 1,
-                shard_bytes: bytes / TOTAL_SHARDS,
+                stripes: 0,
+                shard_bytes: bytes,
                 bytes: self.bytes,
             });
         }
