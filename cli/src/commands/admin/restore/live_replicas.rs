@@ -92,7 +92,7 @@ fn check_restore_is_needed(
         ),
         RestoreSourceKind::Backup => bail!(
             "replica {replica_ids} is responding, and is newer than any backup. Restore from it by \
-             running `tenfour admin restore-metadata --from-replica FOLDER` on its host. To \
+             running `tenfour admin restore-metadata --from-replica DIR` on its host. To \
              restore a backup anyway, stop it first"
         ),
         RestoreSourceKind::Replica => {}
