@@ -65,10 +65,6 @@ impl FetchReply {
         })
     }
 
-    pub(super) fn bytes(&self) -> usize {
-        self.source.len()
-    }
-
     /// Waits for space in the send queue, and posts the WRITE and the message in one step.
     pub(super) async fn post(
         self,

@@ -32,8 +32,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tenfour_rdma::{
-    Buffer, Completion, Connection, Grant, LeaseError, Open, Pool, Provider, Received, Remote,
-    WHILE_CONNECTED,
+    Buffer, Connection, Grant, LeaseError, Open, Pool, Provider, Received, Remote, WHILE_CONNECTED,
 };
 use tenfour_types::Wire;
 use tenfour_types::limits::SHARD_BYTES_MAX;
@@ -48,12 +47,6 @@ const FETCHES_MAX: usize = 256;
 const VERIFY_REQUESTS_MAX: usize = 4;
 /// Maximum number of shards per verify request, as set by the protocol.
 const VERIFY_SHARDS_MAX: usize = 256;
-/// Maximum number of send completions that are kept without being awaited. Awaiting each one would
-/// cost more, and the peer's next message confirms those sends anyway.
-const DEFERRED_COMPLETIONS_MAX: usize = 16;
-/// Size of the largest fetch whose completion may be deferred. The connection, not the completion,
-/// holds the fetch's buffer, and releases it whether or not the completion is kept.
-const DEFERRED_FETCH_BYTES_MAX: usize = 64 << 10;
 
 /// Largest fetch whose result a disk's reader thread sends itself over `tcp`. Larger ones are left
 /// to the session's task, because sending over `tcp` copies and encrypts the data, which would
@@ -84,7 +77,6 @@ pub(super) struct Session {
     fetches_in_flight: Arc<AtomicUsize>,
     listings_in_flight: usize,
     pending_verify_requests: HashMap<u32, PendingVerify>,
-    deferred_completions: VecDeque<Completion<()>>,
     deliveries: Arc<Deliveries>,
     /// Whether the peer is a repairing node, whose reads have lower priority than those of clients.
     is_background_peer: bool,
@@ -130,7 +122,6 @@ impl Session {
             fetches_in_flight: Arc::default(),
             listings_in_flight: 0,
             pending_verify_requests: HashMap::new(),
-            deferred_completions: VecDeque::new(),
             is_background_peer: is_background,
         }
     }
@@ -510,7 +501,6 @@ impl Session {
         if let (None, Some(first_fetch)) =
             (&self.pending_buffer_lease, self.waiting_fetches.front())
         {
-            self.deferred_completions.clear();
             let (pool, bytes) = (self.pool.clone(), buffer_bytes(first_fetch));
             self.pending_buffer_lease = Some(Box::pin(async move { pool.lease(bytes).await }));
         }
@@ -599,11 +589,7 @@ impl Session {
     }
 
     async fn post_shard(&mut self, write: FetchReply) -> Result<(), SessionError> {
-        let bytes = write.bytes();
-        let completion = write.post(&self.connection).await?;
-        if bytes <= DEFERRED_FETCH_BYTES_MAX {
-            self.defer_completion(completion);
-        }
+        write.post(&self.connection).await?;
         Ok(())
     }
 
@@ -711,19 +697,11 @@ impl Session {
     }
 
     async fn send(&mut self, message: &FromNode) -> Result<(), SessionError> {
-        let completion = self
-            .connection
+        // The completion is not awaited: a failure closes the connection, which ends the session.
+        self.connection
             .post_send(Bytes::from(message.to_bytes()))
             .await?;
-        self.defer_completion(completion);
         Ok(())
-    }
-
-    fn defer_completion(&mut self, completion: Completion<()>) {
-        self.deferred_completions.push_back(completion);
-        if self.deferred_completions.len() > DEFERRED_COMPLETIONS_MAX {
-            self.deferred_completions.pop_front();
-        }
     }
 }
 
