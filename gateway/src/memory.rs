@@ -322,6 +322,7 @@ impl Spares {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use futures::FutureExt as _;
     use tenfour_rdma::{ClusterKey, Domain, DomainConfig, Provider};
 
     fn test_memory(bytes: usize) -> Memory {
@@ -334,7 +335,7 @@ mod tests {
 
     #[tokio::test]
     async fn allocation_is_atomic_and_fifo() {
-        let memory = Arc::new(test_memory(16 << 20));
+        let memory = test_memory(16 << 20);
         let spare_bytes = memory.pool.capacity_bytes() - memory.pool.free_bytes();
         let large_bytes = 12 << 20;
         assert!(spare_bytes < 3 << 20);
@@ -345,22 +346,22 @@ mod tests {
             (16 << 20) - spare_bytes - large_bytes,
             "a failed allocation should keep no memory"
         );
-        let waiter = tokio::spawn({
-            let memory = memory.clone();
-            async move {
-                memory
-                    .take(&[8 << 20, 1 << 20])
-                    .await
-                    .map(|buffers| buffers.len())
-            }
-        });
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        let mut first_request = pin!(memory.take(&[8 << 20, 1 << 20]));
+        let mut second_request = pin!(memory.take(&[1 << 20]));
+        assert!(first_request.as_mut().now_or_never().is_none());
         assert!(
-            memory.take(&[8 << 20]).await.is_err(),
-            "the later request should time out"
+            second_request.as_mut().now_or_never().is_none(),
+            "a later request should wait even though it fits"
         );
         drop(held_buffers);
-        assert!(waiter.await.unwrap().is_err() || memory.try_take(&[8 << 20]).is_some());
+        assert!(
+            second_request.as_mut().now_or_never().is_none(),
+            "the first request should be served first"
+        );
+        let first_buffers = first_request.await.unwrap();
+        assert_eq!(first_buffers.len(), 2);
+        assert_eq!(second_request.await.unwrap().len(), 1);
+        assert_eq!(memory.take(&[8 << 20]).await.err(), Some(MemoryExhausted));
     }
 
     #[tokio::test]
