@@ -301,7 +301,7 @@ fn flushes_of_all_shards_precede_the_response() {
         let log_path = test_dir.path().join("strace.log");
         let mut strace_command = Command::new("strace");
         strace_command
-            .args(["-f", "-ttt", "-q", "-e", "trace=fdatasync", "-o"])
+            .args(["-f", "-ttt", "-T", "-q", "-e", "trace=fdatasync", "-o"])
             .arg(&log_path);
         for pid in &node_pids {
             strace_command.args(["-p", &pid.to_string()]);
@@ -355,17 +355,24 @@ fn wait_until_traced(pids: &[u32]) {
 }
 
 /// Counts the processes that completed an fdatasync between `started_at` and `responded_at`. Each
-/// log line has the form `thread time fdatasync(fd) = 0`.
+/// log line has the form `thread time fdatasync(fd) = 0 <duration>`. The time is that of the call's
+/// start, except on a `resumed` line, where it is that of its end.
 fn count_flushed_nodes(log: &str, pids: &[u32], started_at: f64, responded_at: f64) -> usize {
     let flushing_thread_ids: Vec<u32> = log
         .lines()
-        .filter(|line| line.contains("fdatasync") && line.trim_end().ends_with("= 0"))
+        .filter(|line| line.contains("fdatasync"))
         .filter_map(|line| {
+            let (_, duration) = line.trim_end().strip_suffix('>')?.rsplit_once("= 0 <")?;
             let mut fields = line.split_whitespace();
             let thread_id: u32 = fields.next()?.parse().ok()?;
             let timestamp: f64 = fields.next()?.parse().ok()?;
+            let completed_at = if line.contains("resumed") {
+                timestamp
+            } else {
+                timestamp + duration.parse::<f64>().ok()?
+            };
             (started_at..=responded_at)
-                .contains(&timestamp)
+                .contains(&completed_at)
                 .then_some(thread_id)
         })
         .collect();
