@@ -9,7 +9,9 @@ use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::cluster::{
     BucketSettings, ClusterSuccess, GcProgress, Heartbeat, ObjectLock, RepairProgress,
 };
-use tenfour_metadata_client::api::index::{IndexResponse, IndexSuccess, StripeSelector};
+use tenfour_metadata_client::api::index::{
+    IndexCommand, IndexResponse, IndexSuccess, StripeSelector,
+};
 use tenfour_metadata_client::api::{
     ClusterCommand, ClusterQuery, ClusterRejection, ClusterResponse, IndexQuery, IndexRejection,
     ListEntry, ListRequest, Precondition,
@@ -17,7 +19,10 @@ use tenfour_metadata_client::api::{
 use tenfour_metadata_client::{GroupStatus, Metadata, MetadataConfig, MetadataError};
 use tenfour_placement::NodeState;
 use tenfour_rdma::ClusterKey;
-use tenfour_types::{BucketName, ClusterId, ConfigVersion, DiskId, ETag, NodeId, Versioning};
+use tenfour_types::{
+    Body, BucketName, ClusterId, ConfigVersion, Digest, DiskId, ETag, Epoch, Extent, NodeId,
+    PlacementGroupId, StripeRow, Versioning,
+};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commit_is_immediately_visible_to_other_client() {
@@ -119,8 +124,9 @@ async fn stripe_index_backfill_completes_automatically() {
     let cluster = Cluster::start().await;
     let writer = ObjectWriter::new(cluster.connect().await).await;
     for number in 0..9 {
-        writer.write(&format!("key-{number}"), number).await;
+        write_object_with_stripe(&writer, number).await;
     }
+    let mut indexed_row_count = 0;
     for group in writer.metadata.index_groups() {
         let query_group = async |query| writer.metadata.query(group, query).await.unwrap().response;
         let IndexResponse::Stripes(rows) = query_group(IndexQuery::Stripes {
@@ -141,7 +147,7 @@ async fn stripe_index_backfill_completes_automatically() {
             limit: 99,
         };
         let start_time = Instant::now();
-        let indexed_rows = loop {
+        let mut indexed_rows = loop {
             match query_group(query.clone()).await {
                 IndexResponse::StripesMatching(Some(page)) => break page.items,
                 IndexResponse::StripesMatching(None) => assert!(start_time.elapsed() < TIMEOUT),
@@ -149,8 +155,50 @@ async fn stripe_index_backfill_completes_automatically() {
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         };
+        indexed_rows.sort_by_key(|row| row.id);
         assert_eq!(indexed_rows, rows);
+        indexed_row_count += indexed_rows.len();
     }
+    assert_eq!(indexed_row_count, 9);
+}
+
+/// Commits an object that has one stripe, in the placement group `number`. No shards are stored.
+async fn write_object_with_stripe(writer: &ObjectWriter, number: u8) {
+    let key = format!("key-{number}");
+    let group = writer.group(&key);
+    let command_ticket = writer.lease.allocate_command();
+    let mut stripe_ticket = writer.lease.allocate_stripe(group);
+    let mut envelope = writer.put_command(command_ticket.id(), &key, number, Precondition::None);
+    let IndexCommand::PutObject {
+        manifest, stripes, ..
+    } = &mut envelope.command
+    else {
+        panic!("unexpected command type")
+    };
+    manifest.size = 10;
+    manifest.body = Body::Extents(vec![Extent {
+        stripe: stripe_ticket.id(),
+        offset: 0,
+        bytes: 10,
+    }]);
+    stripes.push(StripeRow {
+        id: stripe_ticket.id(),
+        group: PlacementGroupId(number.into()),
+        epoch: Epoch(1),
+        data_bytes: 10,
+        live_bytes: 0,
+        digests: [Digest([7; 16]); 14],
+        overrides: Vec::new(),
+    });
+    stripe_ticket.mark_commit_sent();
+    writer
+        .metadata
+        .commit(group, envelope)
+        .await
+        .unwrap()
+        .unwrap();
+    stripe_ticket.mark_committed();
+    command_ticket.mark_decided();
 }
 
 async fn total_applied_entries(metadata: &Metadata) -> u64 {
