@@ -123,7 +123,11 @@ impl Weighter<StripeRange, Entry> for ByteWeighter {
 impl Cache {
     /// A capacity of 0 disables the cache.
     pub(crate) fn new(capacity_bytes: usize, counters: Arc<Counters>) -> Self {
-        let table_bytes = capacity_bytes - capacity_bytes / IN_FLIGHT_RESERVE_DIVISOR;
+        // A new entry is charged before the table evicts for it, so the reserve must hold a page.
+        let reserve_bytes = (capacity_bytes / IN_FLIGHT_RESERVE_DIVISOR)
+            .max(PAGE_BYTES + ENTRY_OVERHEAD_BYTES)
+            .min(capacity_bytes / 2);
+        let table_bytes = capacity_bytes - reserve_bytes;
         let options = OptionsBuilder::new()
             .shards((table_bytes / BYTES_PER_TABLE_PARTITION).clamp(1, TABLE_PARTITIONS_MAX))
             .estimated_items_capacity(table_bytes / CRC_BLOCK_BYTES)
@@ -616,5 +620,14 @@ mod tests {
         let cache = new_cache(0);
         assert!(!(0..4).any(|_| read_through(&cache, 1, 100)));
         assert_eq!(cache.counters.cache_misses.load(Ordering::Relaxed), 0);
+    }
+
+    #[test]
+    fn small_full_cache_admits_whole_pages() {
+        let cache = new_cache(8 << 20);
+        for object in 0..9 {
+            let hits = [(); 3].map(|()| read_through(&cache, object, PAGE_BYTES));
+            assert_eq!(hits, [false, false, true], "object {object}");
+        }
     }
 }
