@@ -116,9 +116,14 @@ fn service_unavailable_error(reason: &str) -> Rejection {
 
 /// Returns the `SlowDown` error for an overloaded gateway.
 pub fn slow_down() -> Rejection {
+    overloaded("too many requests are waiting for memory")
+}
+
+/// Like [`slow_down`], for a shortage that `reason` describes.
+pub fn overloaded(reason: &str) -> Rejection {
     rejection(
         "SlowDown",
-        "The gateway is overloaded: too many requests are waiting for memory. Please reduce your request rate.",
+        format!("The gateway is overloaded: {reason}. Please reduce your request rate."),
     )
     .with_header("retry-after", "1")
     .with_retry(Retry::Later)

@@ -18,7 +18,7 @@ use std::net::{IpAddr, Ipv4Addr, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_metadata_client::api::Config;
-use tenfour_ops::rejection::{Rejection, Retry, slow_down};
+use tenfour_ops::rejection::{Rejection, Retry, overloaded, slow_down};
 use tenfour_rdma::{Connection, ConnectionError, OperationError, Provider, Received};
 use tenfour_types::native::{
     self, CustomerKey, FrameError, FrameVerifier, Operation, REQUESTS_MAX, Request, Response,
@@ -107,7 +107,8 @@ impl Session {
         let sender = MessageSender::new(connection.clone(), keys.to_client);
         let Some(user_connection) = server.users.register_connection(&client.accounting_name())
         else {
-            send_close_notice(&sender, slow_down()).await;
+            let rejection = overloaded("this user has too many RDMA connections");
+            send_close_notice(&sender, rejection).await;
             return None;
         };
         let has_private_pool = connection.provider() == Provider::Shm;

@@ -47,7 +47,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_ops::counters::RdmaTokenCounters;
 use tenfour_ops::direct::ClientRoute;
-use tenfour_ops::rejection::{Rejection, slow_down};
+use tenfour_ops::rejection::{Rejection, overloaded};
 use tenfour_ops::transfer::BodyStream;
 use tenfour_rdma::{
     DynamicTarget, ForeignConfig, ForeignDomain, ForeignError, PeerAccess, Pool, Provider,
@@ -156,7 +156,7 @@ impl From<TransferError> for Rejection {
             TransferError::Failed(_) => Rejection::new("RDMATransferFailed", message)
                 .with_status(500)
                 .with_retry(Retry::Later),
-            TransferError::ResourcesExhausted(_) => slow_down(),
+            TransferError::ResourcesExhausted(reason) => overloaded(reason),
             TransferError::TooLarge { .. } => {
                 Rejection::new("EntityTooLarge", message).with_status(413)
             }
@@ -527,4 +527,16 @@ fn queue_pair_token(local_address: &QueuePairAddress) -> QueuePairToken {
         local_address.port,
         local_address.lid,
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slow_down_names_the_exhausted_resource() {
+        let rejection = Rejection::from(TransferError::ResourcesExhausted("no queue pairs"));
+        assert_eq!(rejection.code(), "SlowDown");
+        assert!(rejection.message().contains("no queue pairs"));
+    }
 }
