@@ -7,8 +7,9 @@ use super::{
 };
 use crate::signed::object_path;
 use http::{HeaderMap, Method};
+use std::io;
 use std::ops::Range;
-use tenfour_rdma::{Buffer, ForeignPair, Frozen, PeerAccess, RemoteAddress};
+use tenfour_rdma::{Buffer, ForeignError, ForeignPair, Frozen, PeerAccess, RemoteAddress};
 use tenfour_types::rdma_token::control::{Connect, ConnectResponse};
 use tenfour_types::rdma_token::headers::{CONNECT_PATH, DISCONNECT_PATH, REPLY, SESSION, TOKEN};
 use tenfour_types::rdma_token::{Psn, RcToken, SessionId};
@@ -172,6 +173,10 @@ impl TokenConnection<'_> {
                     bytes: read_len,
                     headers,
                 })
+            }
+            (Ok(_), None) => {
+                let error = io::Error::other("failed to revoke the gateway's access to the buffer");
+                Err((None, ForeignError::Device(error).into()))
             }
             (Ok((transferred_bytes, _)), buffer) => Err((
                 buffer,
