@@ -210,7 +210,9 @@ async fn show_status(
         ));
     }
     match bucket {
-        Some(bucket) if imports.is_empty() => bail!("the bucket {bucket} is not being imported"),
+        Some(bucket) if imports.is_empty() && cancelled.is_empty() => {
+            bail!("the bucket {bucket} is not being imported")
+        }
         None if imports.is_empty() => outln!(session, "no bucket is being imported"),
         _ => imports
             .iter()
@@ -220,7 +222,9 @@ async fn show_status(
         "imports": imports.iter().map(ImportStatus::as_json).collect::<Vec<_>>(),
         "cancelled": cancelled.iter().map(BucketName::as_str).collect::<Vec<_>>(),
     }));
-    if should_wait && imports.iter().any(|import| import.state() == "incomplete") {
+    let is_incomplete = imports.iter().any(|import| import.state() == "incomplete")
+        || (bucket.is_some() && imports.is_empty());
+    if should_wait && is_incomplete {
         return Err(CheckFailed.into());
     }
     Ok(())

@@ -215,6 +215,10 @@ fn minio_is_imported_while_clients_work_and_gateways_are_killed() {
         fixture.tenfour("import status")["cancelled"],
         json!(["plain", "versioned"])
     );
+    assert_eq!(
+        fixture.tenfour("import status --bucket plain")["cancelled"],
+        json!(["plain"])
+    );
     fixture.run_client_phase("cancelled");
 
     for bucket in BUCKETS {
