@@ -30,7 +30,7 @@ fn cluster_key(host_config: &HostConfig) -> Result<ClusterKey> {
 
 #[cfg(test)]
 mod tests {
-    use super::server::accept_loop;
+    use super::server::{accept_loop, open_test_ports};
     use super::*;
     use crate::finding::{Finding, Severity, find_by_prefix};
     use crate::roles::{ListenEndpoint, Role};
@@ -122,5 +122,15 @@ mod tests {
     async fn wrong_key_is_rejected() {
         let error = format!("{:#}", run_checks(8).await.unwrap_err());
         assert!(error.contains("key"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn loopback_ports_are_offered_only_to_a_local_peer() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = host_config_with_key(7, &dir, &[0]);
+        for (local_ip, port_count) in [("127.0.0.1", 1), ("192.0.2.1", 0)] {
+            let (ports, _) = open_test_ports(&config, local_ip.parse().unwrap()).await;
+            assert_eq!(ports.len(), port_count, "{local_ip}");
+        }
     }
 }

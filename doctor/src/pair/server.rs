@@ -125,10 +125,11 @@ async fn serve_peer(
 
 /// Returns the TCP listen addresses configured for this host's tenfour processes, and a temporary
 /// listener for each address that is not in use yet.
-async fn open_test_ports(
+pub(super) async fn open_test_ports(
     host_config: &HostConfig,
     local_ip: IpAddr,
 ) -> (Vec<TestPort>, Vec<TcpListener>) {
+    let is_loopback = |ip: IpAddr| ip.to_canonical().is_loopback();
     let (mut test_ports, mut listeners) = (Vec::new(), Vec::new());
     for role in &host_config.roles {
         for endpoint in role.all_endpoints().filter(|endpoint| endpoint.is_tcp) {
@@ -136,6 +137,10 @@ async fn open_test_ports(
                 HostPort::Ip(address) if !address.ip().is_unspecified() => *address,
                 _ => SocketAddr::new(local_ip, endpoint.port()),
             };
+            // A peer on another host would connect to its own loopback interface.
+            if is_loopback(listen_address.ip()) && !is_loopback(local_ip) {
+                continue;
+            }
             match TcpListener::bind(listen_address).await {
                 Ok(listener) => listeners.push(listener),
                 Err(error) if error.kind() == ErrorKind::AddrInUse => {}
