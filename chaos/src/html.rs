@@ -109,7 +109,7 @@ fn render_timeline(run: &RunReport) -> String {
                 fault.note
             );
             let shape = match fault.kind.name() {
-                "flip-bits" | "wipe-node" => format!(
+                "flip-bits" | "wipe-node" | "wipe-meta" => format!(
                     "<circle cx=\"{left:.1}\" cy=\"{:.1}\" r=\"4\" fill=\"none\" \
                      stroke=\"#b00020\">",
                     y + LANE_HEIGHT / 2.0
