@@ -57,6 +57,8 @@ pub struct Cluster {
     cluster_section: String,
     /// Machines that are stopped, or whose server has exited and is about to be restarted.
     stopped_machines: RefCell<BTreeSet<Machine>>,
+    /// The stopped machines that `supervise` will restart, unless a fault stops them first.
+    pending_restarts: RefCell<BTreeSet<Machine>>,
 }
 
 impl Cluster {
@@ -90,6 +92,7 @@ impl Cluster {
             has_direct_reads: direct_reads,
             cluster_section,
             stopped_machines: RefCell::default(),
+            pending_restarts: RefCell::default(),
         };
         for machine in cluster.machines() {
             std::fs::create_dir(cluster.dir(machine))?;
@@ -223,6 +226,7 @@ impl Cluster {
     /// [`Cluster::start_server`].
     pub fn mark_stopped(&self, machine: Machine) {
         self.stopped_machines.borrow_mut().insert(machine);
+        self.pending_restarts.borrow_mut().remove(&machine);
     }
 
     /// Kills all servers and prevents their restart.
@@ -251,8 +255,11 @@ impl Cluster {
                     continue;
                 }
                 self.mark_stopped(machine);
+                self.pending_restarts.borrow_mut().insert(machine);
                 sleep(RESTART_DELAY).await;
-                self.start_server(machine);
+                if self.pending_restarts.borrow_mut().remove(&machine) {
+                    self.start_server(machine);
+                }
             }
             sleep(POLL_INTERVAL).await;
         }
