@@ -841,4 +841,13 @@ gateway = { region = "us-1" }
                 .is::<RoleNotOnHostError>()
         );
     }
+
+    #[test]
+    fn host_named_by_ip_address_matches_only_in_full() {
+        let text = SAMPLE_SHARED_FILE.replace("edge.lan", "10.0.0.20");
+        let shared_config = SharedConfig::from_table(text.parse().unwrap()).unwrap();
+        assert_eq!(shared_config.find_host("10.0.0.20").unwrap().id, 20);
+        assert!(shared_config.find_host("10.0.0.9").is_err());
+        assert!(shared_config.find_host("10").is_err());
+    }
 }
