@@ -144,4 +144,13 @@ mod tests {
         fs::write(&path, format!("{}\n{}\n", "0a".repeat(32), "0b".repeat(32))).unwrap();
         assert_eq!(load_master_keys(Some(&path)).unwrap().iter().count(), 2);
     }
+
+    #[test]
+    fn invalid_shared_file_is_an_error() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("cluster.toml");
+        fs::write(&path, "[[host]]\nname = 'a'\nid = 'not a number'\n").unwrap();
+        assert!(SharedConfig::is_shared(&read_table(&path).unwrap()));
+        assert!(read_gateway_key_settings(&path).is_err());
+    }
 }
