@@ -234,4 +234,22 @@ mod tests {
             "x\n"
         );
     }
+
+    #[test]
+    fn failed_write_to_a_pipe_returns_the_write_error() {
+        use std::os::fd::AsRawFd as _;
+
+        let (reader, writer) = io::pipe().unwrap();
+        let target = FileTarget {
+            path: format!("/proc/self/fd/{}", writer.as_raw_fd()).into(),
+            rotate_bytes: 0,
+            max_rotated_files: 1,
+        };
+        let mut file = LogFile::open(target).unwrap();
+        drop(reader);
+        assert_eq!(
+            file.write(b"one\n").unwrap_err().kind(),
+            io::ErrorKind::BrokenPipe
+        );
+    }
 }
