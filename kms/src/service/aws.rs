@@ -333,4 +333,41 @@ mod tests {
         assert!(parse_context(None).unwrap().is_empty());
         assert!(parse_context(Some("{\"a\":1}")).is_err());
     }
+
+    #[test]
+    fn signature_covers_the_path_prefix() {
+        let kms = AwsKms::new("eu-1", Path::new("unused"), None);
+        let credentials = Credentials {
+            access_key: "AK",
+            secret_key: "s",
+            session_token: None,
+        };
+        let signer = Signer {
+            access_key: "AK",
+            secret_key: "s",
+            region: "eu-1",
+            service: "kms",
+        };
+        for (url, path) in [
+            ("https://kms.example", "/"),
+            ("https://kms.example/prefix", "/prefix/"),
+        ] {
+            let headers = kms
+                .signed_request_headers(url, &credentials, "Decrypt", "{}")
+                .unwrap();
+            let header = |name: &str| headers[name].to_str().unwrap();
+            let request = CanonicalRequest {
+                method: "POST",
+                path,
+                query: "",
+                headers: &["content-type", "host", "x-amz-date", "x-amz-target"]
+                    .map(|name| (name, header(name))),
+                payload_hash: &sha256_hex(b"{}"),
+            };
+            assert_eq!(
+                header("authorization"),
+                signer.authorization(&request, header("x-amz-date"))
+            );
+        }
+    }
 }
