@@ -453,3 +453,23 @@ fn fences_resume_after_restore_unless_a_group_is_ahead_or_too_far_behind() {
         Some(groups[1])
     );
 }
+
+#[test]
+fn second_restore_of_a_backup_skips_the_bucket_ids_of_the_first() {
+    let first_bucket_id = |now_s| {
+        let mut group_0 = GroupZero::new();
+        prepare_restored_state(&mut group_0.table, &UsedIds::default(), None, now_s).unwrap();
+        let Ok(ClusterSuccess::Bucket(bucket)) = group_0.run(ClusterCommand::CreateBucket {
+            name: tenfour_types::BucketName::new("photos").unwrap(),
+            owner: "root".into(),
+            created_ms: 1,
+        }) else {
+            panic!("CreateBucket did not return a bucket")
+        };
+        bucket.id.0
+    };
+    assert_eq!(
+        first_bucket_id(1_800_000_001) - first_bucket_id(1_800_000_000),
+        1 << 16
+    );
+}
