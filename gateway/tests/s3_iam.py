@@ -351,6 +351,9 @@ def a_boundary_limits_what_policies_allow(w):
         own.get_object(Bucket=data, Key="k")
         expect_error("AccessDenied", lambda: own.put_object(Bucket=data, Key="new", Body=b""))
         assert root.get_user(UserName=made)["User"]["PermissionsBoundary"]["PermissionsBoundaryArn"] == READ_ONLY
+        for usage, is_listed in (({}, True), ({"PolicyUsageFilter": "PermissionsBoundary"}, True), ({"PolicyUsageFilter": "PermissionsPolicy"}, False)):
+            listed = root.list_entities_for_policy(PolicyArn=READ_ONLY, **usage)["PolicyUsers"]
+            assert any(entry["UserName"] == made for entry in listed) == is_listed, (usage, listed)
         root.delete_user_permissions_boundary(UserName=made)
         own.put_object(Bucket=data, Key="new", Body=b"")
 
