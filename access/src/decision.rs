@@ -339,7 +339,7 @@ impl ApplicablePolicies<'_> {
             (Some(grant), _) if !needs_trust_policy => Ok(grant.to_owned()),
             (_, Some((_, statement))) => Err(Decision::denied(format!(
                 "no policy allows the request: {statement} only delegates to the requester's \
-                 identity policies"
+                 identity policies, and none of them allows it"
             ))),
             _ => Err(Decision::denied("no policy allows the request")),
         }

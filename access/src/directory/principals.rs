@@ -90,9 +90,9 @@ impl Directory {
             PolicyPrincipal::Wildcard | PolicyPrincipal::Account => None,
             PolicyPrincipal::Arn(arn) => match self.resolve_principal(arn) {
                 ResolvedPrincipal::Id(_) | ResolvedPrincipal::FederatedUser => None,
-                ResolvedPrincipal::OtherAccount => {
-                    Some(format!("{arn} belongs to another account"))
-                }
+                ResolvedPrincipal::OtherAccount => Some(format!(
+                    "{arn} belongs to an account other than this cluster's"
+                )),
                 ResolvedPrincipal::Missing(reason) => Some(reason),
             },
             PolicyPrincipal::BoundToId { arn, id } => self
