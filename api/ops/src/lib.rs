@@ -308,7 +308,9 @@ pub enum OpError {
     #[error("metadata service unavailable: {0}")]
     Metadata(String),
     /// No response arrived. The operation was applied either completely or not at all.
-    #[error("no response from the metadata service; the outcome is unknown")]
+    #[error(
+        "no response from the metadata service; the operation may or may not have been applied"
+    )]
     OutcomeUnknown,
 }
 

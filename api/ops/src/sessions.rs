@@ -59,7 +59,10 @@ pub enum TokenError {
     #[error("the session token has expired")]
     Expired,
     /// The token was issued under a configuration newer than this gateway's copy.
-    #[error("the session token is newer than this gateway's copy of the configuration")]
+    #[error(
+        "this gateway cannot verify the session token yet: its cached users and roles are older \
+         than the token"
+    )]
     NewerThanConfig,
 }
 

@@ -280,9 +280,9 @@ pub enum SourceError {
     /// More bytes than announced.
     #[error("the request body is longer than declared")]
     TooLong,
-    #[error("the body's MD5 does not match the value provided")]
+    #[error("the request body's MD5 does not match the value provided")]
     Md5Mismatch,
-    #[error("the body's {0} does not match the value provided")]
+    #[error("the request body's {0} does not match the value provided")]
     ChecksumMismatch(&'static str),
     #[error("the payload does not match its signature")]
     SignatureMismatch,
@@ -290,7 +290,7 @@ pub enum SourceError {
     Malformed(String),
     #[error("timed out waiting for data from the client")]
     TimedOut,
-    #[error("timed out waiting for memory to receive the body")]
+    #[error("timed out waiting for free gateway memory to receive the request body")]
     NoMemory,
 }
 
@@ -572,7 +572,7 @@ pub enum ReadError {
     #[error("no such part")]
     NoSuchPart,
     /// A stripe has fewer readable shards than it has data shards.
-    #[error("too few shards are readable: {0}")]
+    #[error("too few shards are readable to reconstruct the object's data: {0}")]
     Unavailable(String),
     /// Too many requests are waiting for memory.
     #[error("the gateway is overloaded; try again")]

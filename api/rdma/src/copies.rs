@@ -126,11 +126,14 @@ impl ObjectCopies {
         increment(&self.counters.declined_loads);
         let used_bytes = self.counters.open_loaded_bytes.load(Relaxed);
         let reason = if can_fit && used_bytes + needed_bytes <= self.capacity_bytes {
-            format!("the gateway has loaded its maximum of {COPIES_MAX} objects")
+            format!(
+                "the gateway already holds its maximum of {COPIES_MAX} objects in memory for such \
+                 reads"
+            )
         } else {
             format!(
-                "it needs {needed_bytes} bytes, and the gateway has {used_bytes} of {} bytes in use \
-                 (one_sided_memory)",
+                "loading the object needs {needed_bytes} bytes of gateway memory, but \
+                 {used_bytes} of {} bytes (one_sided_memory) are in use",
                 self.capacity_bytes
             )
         };
@@ -252,7 +255,8 @@ impl ObjectCopy {
             }
         }
         if filled_bytes != size {
-            let reason = format!("the object has {filled_bytes} bytes instead of {size}");
+            let reason =
+                format!("the gateway read {filled_bytes} bytes of the object, but expected {size}");
             return Err(ReadError::Unavailable(reason).into());
         }
         let append_crc_table = move || {

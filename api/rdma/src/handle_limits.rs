@@ -71,9 +71,10 @@ impl HandleUsageTracker {
         {
             increment(&self.counters.rejected_opens);
             let message = format!(
-                "Cannot open an object of {bytes} bytes: on this gateway the user has {handle_count} of \
-                 {} handles (handles_per_user), which pin {pinned_bytes} of {} bytes \
-                 (pinned_per_user). Close some handles, or raise the limit.",
+                "Cannot open an object of {bytes} bytes: a per-user limit on this gateway would \
+                 be exceeded. Open handles: {handle_count} (handles_per_user = {}). Bytes in open \
+                 objects: {pinned_bytes} (pinned_per_user = {}). Close some handles, or raise the \
+                 limit.",
                 self.limits.handles_per_user, self.limits.pinned_bytes_per_user
             );
             return Err(Rejection::new("TooManyHandles", message));

@@ -33,11 +33,11 @@ const MS_PER_DAY: u64 = 24 * 3600 * 1000;
 /// Why a login failed.
 #[derive(Debug, Error)]
 pub(super) enum LoginError {
-    #[error("timed out waiting for the login")]
+    #[error("timed out waiting for the RDMA client to log in")]
     TimedOut,
     #[error("malformed login message: {0}")]
     Malformed(#[from] DecodeError),
-    #[error("the client's first message is not a login")]
+    #[error("the RDMA client's first message is not a login request")]
     UnexpectedMessage,
     #[error("the login was rejected")]
     Rejected,

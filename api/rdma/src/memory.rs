@@ -95,7 +95,7 @@ impl ClientMemoryManager {
         let permit = self.private_pool_permits.clone().try_acquire_owned().ok()?;
         let domain = Domain::open(self.private_domain_config.clone());
         let domain = domain
-            .inspect_err(|error| tracing::warn!(%error, "failed to allocate a private memory pool for an shm client"))
+            .inspect_err(|error| tracing::warn!(%error, "failed to allocate a private memory pool for a shared-memory (shm) client"))
             .ok()?;
         Some(ClientMemory {
             domain,

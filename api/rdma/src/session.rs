@@ -42,7 +42,7 @@ const CLOSE_NOTICE_TIMEOUT: Duration = Duration::from_millis(200);
 enum SessionEnd {
     #[error("protocol violation by the client: {0}")]
     Protocol(&'static str),
-    #[error("a request handler of the gateway panicked")]
+    #[error("the gateway panicked while handling a request from this client")]
     HandlerPanicked,
     #[error("invalid frame: {0}")]
     Frame(#[from] FrameError),
@@ -52,7 +52,7 @@ enum SessionEnd {
     Connection(#[from] ConnectionError),
     #[error("RDMA operation failed: {0}")]
     Operation(#[from] OperationError),
-    #[error("terminated by the gateway: {}", .0.message())]
+    #[error("the gateway terminated the session: {}", .0.message())]
     Terminated(Rejection),
 }
 

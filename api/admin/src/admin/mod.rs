@@ -313,7 +313,7 @@ fn parse_limit(
         .filter(|number| (1..=max).contains(number));
     limit.ok_or_else(|| {
         invalid_request(format!(
-            "Invalid limit={text}: must be a number from 1 to {max}."
+            "Invalid query parameter limit={text}: must be a number from 1 to {max}."
         ))
     })
 }

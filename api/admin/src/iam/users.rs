@@ -64,8 +64,9 @@ pub(super) fn update(ctx: &CallContext<'_>) -> ChangeResult {
         && let Some(policy_label) = find_unbound_deny(ctx.config, &arn)
     {
         let message = format!(
-            "Renaming {arn} would bypass a Deny in the {policy_label}, which matches the user by name. Save \
-             that policy again while the cluster is at feature level 4 or later, then retry the rename."
+            "Cannot rename {arn}: a Deny in the {policy_label} matches the user by name, and \
+             would stop applying. Save that policy again at cluster feature level 4 or later, \
+             then retry the rename."
         );
         return Err(ApiError::new("InvalidInput", 400, message));
     }

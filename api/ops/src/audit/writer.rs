@@ -175,7 +175,8 @@ impl Writer {
         if newly_dropped_lines > 0 {
             tracing::warn!(
                 lines = newly_dropped_lines,
-                "dropped audit log lines: the audit target rejected them or was unavailable for too long"
+                "dropped audit log lines: the audit log's destination rejected them or was \
+                 unavailable for too long"
             );
         }
     }

@@ -134,11 +134,15 @@ pub enum TransferError {
     )]
     TooLarge { max_bytes: u64 },
     /// The transfer was never prepared, has already run, or was cancelled.
-    #[error("No such prepared RDMA transfer. It may have already run, or expired.")]
+    #[error(
+        "The prepared RDMA transfer was not found: it may have already run or expired. Prepare a \
+         new one."
+    )]
     NoSuchTransfer,
     /// The cookie (a value that the client chose when it prepared the transfer) does not match.
     #[error(
-        "The cookie does not match that of the prepared RDMA transfer. The transfer has been cancelled."
+        "The request's cookie does not match the prepared RDMA transfer's cookie, so the transfer \
+         was cancelled."
     )]
     WrongCookie,
 }
@@ -174,7 +178,7 @@ impl From<ForeignError> for TransferError {
             ForeignError::Peer(_) => Self::Invalid(error.to_string()),
             ForeignError::NotSupported(reason) => Self::NotSupported(reason),
             ForeignError::Device(_) => {
-                tracing::warn!(%error, "failed to connect to a client's queue pair");
+                tracing::warn!(%error, "failed to connect to a client's RDMA queue pair");
                 Self::ResourcesExhausted("the RDMA device cannot create more queue pairs")
             }
             ForeignError::State | ForeignError::OtherDomain => Self::Failed(error.to_string()),
@@ -261,7 +265,10 @@ impl TokenService {
         {
             *checked_at = Instant::now();
             if open_device.domain.is_device_removed() {
-                tracing::warn!("the RDMA device for header-controlled transfers was removed");
+                tracing::warn!(
+                    "the RDMA device that transfers the bodies of HTTP requests (RDMA tokens) was \
+                     removed"
+                );
                 *device_state = DeviceState::Closed;
             }
         }
@@ -292,7 +299,8 @@ impl TokenService {
             Err(error) => {
                 tracing::warn!(
                     error,
-                    "failed to open an RDMA device for header-controlled transfers"
+                    "failed to open an RDMA device to transfer the bodies of HTTP requests (RDMA \
+                     tokens)"
                 );
                 let reason = format!(
                     "This gateway cannot transfer bodies over RDMA: {error}. Send the body over \
@@ -388,8 +396,9 @@ impl TokenService {
         let queue_pair = open_device.domain.connect_dc_target(&target).await.map_err(|error| match error {
             // The client may be on a network that this device cannot reach.
             ForeignError::NotSupported(_) | ForeignError::Peer(_) => TransferError::NotSupported(format!(
-                "This gateway's RDMA device cannot reach the descriptor's DC target: {error}. \
-                 Connect with POST /.s3rdma-rc/connect, or send the body over HTTP."
+                "This gateway's RDMA device cannot reach the dynamically connected (DC) target in \
+                 the request's RDMA descriptor: {error}. Connect with POST /.s3rdma-rc/connect, \
+                 or send the body over HTTP."
             )),
             other => other.into(),
         })?;
@@ -438,7 +447,8 @@ impl TokenService {
         let connection = self.get_or_open_connection(owner, memory).await?;
         if body_len > memory.bytes {
             let message = format!(
-                "The requested range has {body_len} bytes, but the descriptor's buffer holds only {}.",
+                "The requested range has {body_len} bytes, but the buffer in the request's RDMA \
+                 descriptor holds only {}.",
                 memory.bytes
             );
             return Err(TransferError::Invalid(message).into());

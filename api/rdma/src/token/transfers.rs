@@ -154,8 +154,8 @@ impl NegotiatedTransfer {
         let arrival = arrival_result.map_err(transfer_failed_error)?;
         if arrival.value != self.params.cookie || u64::from(arrival.bytes) != self.params.bytes {
             let message = format!(
-                "received {} bytes with the immediate data {:08x}, but expected {} bytes with the \
-                 transfer's cookie as immediate data",
+                "the client's RDMA WRITE had {} bytes and immediate data {:08x}; expected {} \
+                 bytes, with the transfer's cookie as immediate data",
                 arrival.bytes, arrival.value, self.params.bytes
             );
             return Err(TransferError::Failed(message));

@@ -9,7 +9,9 @@ use thiserror::Error;
 
 /// The signature of a chunk or of the trailers does not match.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-#[error("the signature of a chunk or of the trailers does not match")]
+#[error(
+    "the signature of an aws-chunked body's chunk or trailer does not match the computed signature"
+)]
 pub struct WrongSignature;
 
 /// The signature of the request's headers, which starts the chain of chunk signatures.

@@ -18,7 +18,10 @@ const TRAILER_BYTES_MAX: usize = 8 << 10;
 pub enum FramingError {
     #[error("invalid aws-chunked body: {0}")]
     Malformed(&'static str),
-    #[error("the signature of a chunk or of the trailers does not match")]
+    #[error(
+        "the signature of an aws-chunked body's chunk or trailer does not match the computed \
+         signature"
+    )]
     WrongSignature,
     /// The body ended before its last chunk.
     #[error("the aws-chunked body ends before its last chunk")]

@@ -330,7 +330,9 @@ fn parse_trailer_value(
         .find(|(trailer_name, _)| trailer_name == header_name)
         .map(|(_, value)| value);
     let value = value.ok_or_else(|| {
-        SourceError::Malformed(format!("the declared trailer {header_name} is missing"))
+        SourceError::Malformed(format!(
+            "the request declared the trailer {header_name}, but did not send it"
+        ))
     })?;
     decode_digest(value.as_bytes(), expected_len).ok_or_else(|| {
         SourceError::Malformed(format!(

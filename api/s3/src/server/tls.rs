@@ -98,7 +98,8 @@ impl ReloadingTlsAcceptor {
                 Err(error) => {
                     warn!(
                         %error,
-                        "failed to reload the TLS certificate; still serving the previous one"
+                        "failed to reload the TLS certificate; the previous certificate stays in \
+                         use"
                     );
                 }
             }

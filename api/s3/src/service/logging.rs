@@ -102,8 +102,11 @@ fn check_log_target(
         ));
     }
     let sample_log_key = target.generate_key(&source_bucket.name, region, now_ms());
-    let sample_log_key = sample_log_key
-        .ok_or_else(|| invalid_target_error("TargetPrefix does not produce valid object keys."))?;
+    let sample_log_key = sample_log_key.ok_or_else(|| {
+        invalid_target_error(
+            "TargetPrefix is invalid: log objects with this prefix would not have valid keys.",
+        )
+    })?;
     let log_write_request = access_request
         .requester()
         .access_request(target_bucket.name.clone(), None)

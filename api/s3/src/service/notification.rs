@@ -95,8 +95,10 @@ impl Operations {
                 Ok(name.to_owned())
             }
             Some((name, kind)) => {
-                let reason =
-                    format!("the gateway's configuration has no target {name:?} of type {kind:?}");
+                let reason = format!(
+                    "the gateway's configuration has no event notification target {name:?} of \
+                         type {kind:?}"
+                );
                 Err(destination_error(&rule.arn, &reason))
             }
             None => Err(invalid_argument(format!(

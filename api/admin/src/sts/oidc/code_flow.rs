@@ -27,7 +27,8 @@ impl SignInError {
     /// No sign-in provider with this name is configured.
     pub fn unknown_provider(name: &str) -> Self {
         Self(format!(
-            "The gateway's configuration has no [[sign_in]] entry with the name {:?}",
+            "The gateway's configuration has no [[sign_in]] entry named {:?}, so that identity \
+             provider cannot be used",
             truncate_for_quoting(name)
         ))
     }

@@ -18,7 +18,7 @@ pub enum IssuerError {
     #[error("invalid URL {0:?}: expected a form such as https://id.example")]
     InvalidUrl(String),
     /// `ca_file` is set, but would have no effect because no URL uses HTTPS.
-    #[error("`ca_file` requires an https:// URL")]
+    #[error("an identity provider's `ca_file` option can be used only with an https:// URL")]
     CaWithoutHttps,
     /// The CA file is unusable.
     #[error(transparent)]

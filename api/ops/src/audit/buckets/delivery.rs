@@ -78,8 +78,8 @@ impl AccessLogBuffer {
                         %source,
                         target,
                         %error,
-                        "dropped a bucket access log: it cannot be written to the configured \
-                         target bucket"
+                        "dropped a bucket's access log file because it cannot be written to the \
+                         logging target bucket"
                     );
                 }
                 Err(error) => {

@@ -222,7 +222,12 @@ impl S3Route for NormalizingRoute {
         let rewrites = request
             .extensions
             .remove::<PendingRewrites>()
-            .ok_or_else(|| internal_error("internal error: the request reached the normalization route without being marked for it"))?;
+            .ok_or_else(|| {
+                internal_error(
+                    "internal error: the request was routed to request normalization, but has no \
+                 pending rewrites",
+                )
+            })?;
         let body = if rewrites.has_xml_body {
             document::read(&mut request).await?
         } else {
@@ -231,8 +236,11 @@ impl S3Route for NormalizingRoute {
         let canonical_headers = canonicalize_headers(&request.headers).unwrap_or(request.headers);
         let mut normalized_request = Request::new(body);
         *normalized_request.method_mut() = request.method;
-        *normalized_request.uri_mut() = normalize_uri(&request.uri)
-            .ok_or_else(|| internal_error("failed to rebuild the URI of the normalized request"))?;
+        *normalized_request.uri_mut() = normalize_uri(&request.uri).ok_or_else(|| {
+            internal_error(
+                "internal error: failed to rebuild the request's URI after normalizing the request",
+            )
+        })?;
         *normalized_request.headers_mut() =
             apply_header_rewrites(canonical_headers.clone(), rewrites.header_rewrites);
         *normalized_request.extensions_mut() = request.extensions;
@@ -241,7 +249,9 @@ impl S3Route for NormalizingRoute {
             .extensions_mut()
             .insert(CanonicalHeaders(canonical_headers));
         let response = self.0.call(normalized_request).await.map_err(|_| {
-            internal_error("failed to build the response to the normalized request")
+            internal_error(
+                "internal error: failed to build the response after normalizing the request",
+            )
         })?;
         let (parts, body) = response.into_parts();
         let mut response = S3Response::with_headers(body, parts.headers);

@@ -260,8 +260,8 @@ fn normalize_value(element_name: &str, text: String) -> Result<String, Rejection
             Some(kind) if TransientKind::parse(kind).is_some() => Err(errors::rejection(
                 S3ErrorCode::InvalidRequest,
                 format!(
-                    "<{element_name}> cannot be verified: parts store only CRC32, CRC32C, \
-                     CRC64NVME, SHA1 or SHA256. Omit it from the part list."
+                    "<{element_name}> cannot be verified: the checksum stored with a part can \
+                     only be CRC32, CRC32C, CRC64NVME, SHA1 or SHA256. Omit it from the part list."
                 ),
             )),
             Some(_) => Ok(trimmed_text.to_owned()),

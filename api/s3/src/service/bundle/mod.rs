@@ -223,7 +223,9 @@ impl BundleRoute {
                 Ok(Err(error)) => {
                     tracing::debug!(%bucket, %error, "bundle response aborted before the archive was complete");
                 }
-                Err(_) => tracing::info!(%bucket, "bundle response timed out and was aborted"),
+                Err(_) => {
+                    tracing::info!(%bucket, "aborted a multi-object download (POST ?bundle) because the response timed out")
+                }
             }
         });
         Ok(response)

@@ -128,8 +128,10 @@ pub fn parse_keys(body: &[u8]) -> Result<Vec<String>, Rejection> {
         _ => Err("it lists more".to_owned()),
     });
     keys.map_err(|reason| {
-        let message =
-            format!("The body of a bundle request must list 1 to {KEYS_MAX} keys, but {reason}.");
+        let message = format!(
+            "The body of a multi-object download (POST ?bundle) must list 1 to {KEYS_MAX} \
+                 keys, but {reason}."
+        );
         Rejection::new("InvalidArgument", message)
     })
 }
