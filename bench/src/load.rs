@@ -72,7 +72,9 @@ pub(super) trait LoadClient: Send + 'static {
         _: Operation,
         _: &[(String, Pattern)],
     ) -> impl Future<Output = Result<()>> + Send {
-        std::future::ready(Err(anyhow::anyhow!("this client does not send batches")))
+        std::future::ready(Err(anyhow::anyhow!(
+            "this benchmark client does not support batch requests"
+        )))
     }
 }
 

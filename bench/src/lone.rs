@@ -174,7 +174,9 @@ async fn used_bytes_per_cluster(bench_clusters: &[BenchCluster<'_>]) -> Result<V
 impl<'a> BenchCluster<'a> {
     async fn new(cluster: &'a LocalCluster) -> Result<Self> {
         let (credentials, endpoints) = (cluster.credentials(), cluster.endpoints());
-        let endpoint = endpoints.first().context("the cluster has no gateway")?;
+        let endpoint = endpoints
+            .first()
+            .context("the benchmark's cluster has no gateway")?;
         let region = &cluster.layout.plan.region;
         let client = S3::new(
             endpoint,

@@ -84,7 +84,8 @@ pub async fn run(arguments: RepairArguments) -> Result<()> {
     arguments.fabric.validate_and_apply()?;
     if arguments.object.0 == 0 || arguments.data < arguments.object {
         bail!(
-            "invalid --data {} and --object {}: --object must be greater than zero, and at most --data",
+            "invalid --data {} and --object {}: the object size must be greater than zero, and no \
+             larger than --data",
             arguments.data,
             arguments.object
         );
@@ -158,7 +159,9 @@ async fn measure(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<
 
 async fn store_objects(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<()> {
     let (credentials, endpoints) = (cluster.credentials(), cluster.endpoints());
-    let endpoint = endpoints.first().context("the cluster has no gateway")?;
+    let endpoint = endpoints
+        .first()
+        .context("the benchmark's cluster has no gateway")?;
     let region = &cluster.layout.plan.region;
     let client = S3::new(
         endpoint,

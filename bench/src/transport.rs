@@ -166,7 +166,7 @@ impl Worker {
                     })
                 };
                 let parts: Option<Vec<NamedPart>> = (1..).zip(etags).map(to_named_part).collect();
-                let parts = parts.context("a part has an invalid ETag")?;
+                let parts = parts.context("the ETag returned for an uploaded part is invalid")?;
                 let options = CompleteOptions::default();
                 native
                     .client
@@ -205,7 +205,9 @@ impl LoadClient for Worker {
 
     async fn batch(&mut self, operation: Operation, objects: &[(String, Pattern)]) -> Result<()> {
         let Self::Native(native) = self else {
-            bail!("batches need the native protocol");
+            bail!(
+                "batch requests require tenfour's native protocol, and are not available over HTTP"
+            );
         };
         let total_bytes: u64 = objects.iter().map(|(_, content)| content.len()).sum();
         let buffer = native
@@ -372,6 +374,6 @@ impl NativeWorker {
         self.buffer
             .as_ref()
             .and_then(|buffer| buffer.get(..received_bytes))
-            .context("the SDK did not return the buffer")
+            .context("the SDK did not return the caller's buffer after the request")
     }
 }

@@ -81,7 +81,9 @@ fn measure_decrypt() -> Result<f64> {
         for (package_number, package) in (0..).zip(stripe.chunks(PACKAGE_BYTES)) {
             decryptor
                 .open(package_number, package, &mut plaintext)
-                .context("failed to decrypt a package that was just encrypted")?;
+                .context(
+                    "the cipher benchmark failed to decrypt data that it had just encrypted",
+                )?;
             black_box(&plaintext);
         }
         Ok(())

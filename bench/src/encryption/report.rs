@@ -88,8 +88,8 @@ impl Report {
             ..
         } = self;
         println!(
-            "\n  CPU ms: CPU time per {} object, of the gateway (or of the processes given with \
-             --pids).",
+            "\n  CPU ms: CPU time that the gateway (or the processes given with --pids) spent per \
+             {} object.",
             ByteSize(self.object_bytes)
         );
         println!(
@@ -97,8 +97,8 @@ impl Report {
         );
         match self.openssl_gb_per_s {
             Some(openssl_rate) => println!(
-                "  That is {:.0} % and {:.0} % of `openssl speed -evp aes-256-gcm`: {openssl_rate:.2} \
-                 GB/s.",
+                "  These rates are {:.0} % and {:.0} % of the {openssl_rate:.2} GB/s that \
+                 `openssl speed -evp aes-256-gcm` reports.",
                 100.0 * encrypt_rate / openssl_rate,
                 100.0 * decrypt_rate / openssl_rate
             ),

@@ -69,7 +69,7 @@ pub(super) async fn run(config: RunConfig) -> Result<Vec<Measurement>> {
     bench.connection.close().await;
     timeout(PEER_TIMEOUT.scaled(), bench.peer_process.wait())
         .await
-        .context("timed out waiting for the peer process to exit")??;
+        .context("timed out waiting for the benchmark's peer process to exit")??;
     Ok(measurements)
 }
 
@@ -118,7 +118,7 @@ impl Bench {
         )?;
         let accept_result = timeout(PEER_TIMEOUT.scaled(), listener.accept()).await;
         let connection = accept_result
-            .context("timed out waiting for the peer process to connect")??
+            .context("timed out waiting for the benchmark's peer process to connect")??
             .accept(Vec::new())
             .await?;
         let local_region = lease_region_buffer(&domain).await?;
@@ -128,13 +128,14 @@ impl Bench {
             .send(encode_remote(local_region.remote()).into())
             .await?;
         let Received::Message(setup_message) = connection.recv().await? else {
-            bail!("expected a setup message from the peer")
+            bail!("the first message from the benchmark's peer process is not a setup message")
         };
         let regions = setup_message.split_at_checked(ENCODED_REMOTE_BYTES);
         let regions = regions.and_then(|(writable, readable)| {
             Some((decode_remote(writable)?, decode_remote(readable)?))
         });
-        let regions = regions.context("malformed setup message from the peer")?;
+        let regions =
+            regions.context("malformed setup message from the benchmark's peer process")?;
         let source_buffer = lease_region_buffer(&domain).await?.freeze();
         Ok(Self {
             config,
@@ -204,7 +205,7 @@ impl Bench {
         let peer_pid = self
             .peer_process
             .id()
-            .context("the peer process has exited")?;
+            .context("the benchmark's peer process exited before the measurement finished")?;
         Ok(cpu_seconds(std::process::id())? + cpu_seconds(peer_pid)?)
     }
 }
@@ -248,5 +249,5 @@ fn spawn_peer(
         .stdout(Stdio::null())
         .kill_on_drop(true)
         .spawn()
-        .context("failed to start the peer process")
+        .context("failed to start the benchmark's peer process")
 }

@@ -173,7 +173,10 @@ fn select_providers(arguments: &FabricBenchArguments) -> Result<Vec<Provider>> {
         // An RDMA device can listen only on its own addresses, so the default loopback address does
         // not work.
         Ok(()) if arguments.address.is_loopback() => {
-            eprintln!("skipping verbs: pass an address of the RDMA device with --address");
+            eprintln!(
+                "skipping verbs: to measure RDMA, pass the IP address of an RDMA device with \
+                 --address"
+            );
         }
         Ok(()) => available_providers.insert(0, Provider::Verbs),
         Err(reason) => eprintln!("skipping verbs: {reason}"),
@@ -267,10 +270,12 @@ fn print_results(rows: &[Measurement]) {
     ];
     table::print(&header, &rows.iter().map(format_row).collect::<Vec<_>>());
     println!(
-        "\n  WRITE, READ: from post to completion. WRITE+imm, SEND: one way, half of the round trip. \
-         grant: request a remote buffer,\n  fill it with a WRITE with immediate, and wait for \
-         the peer to revoke access and acknowledge. CPU: both ends together, per operation,\n  at queue depth \
-         1. MB/s and ops/s: at the queue depth set by --depth."
+        "\n  Latency of WRITE and READ: from posting the operation to its completion.\n  Latency \
+         of WRITE+imm and SEND: half of the round trip.\n  Latency of grant: one full cycle, in \
+         which the peer grants access to a buffer, this process\n    fills it with WRITE+imm, and \
+         the peer revokes the access and acknowledges.\n  CPU: time that both ends together use \
+         per operation, at queue depth 1.\n  MB/s and ops/s: measured at the queue depth set by \
+         --depth."
     );
 }
 

@@ -84,7 +84,10 @@ async fn serve(arguments: PeerArguments) -> Result<()> {
         )
         .await?;
     let Received::Message(setup_message) = connection.recv().await? else {
-        bail!("received immediate data before the setup message")
+        bail!(
+            "the benchmark's peer process received a WRITE with immediate data before the setup \
+             message"
+        )
     };
     let remote_region = decode_remote(&setup_message)
         .context("malformed setup message from the measuring process")?;

@@ -145,7 +145,7 @@ impl Driver {
                 let buffer = self
                     .free_read_buffers
                     .pop()
-                    .context("no buffer is available for the READ")?;
+                    .context("failed to allocate a local buffer for the RDMA READ")?;
                 self.free_read_buffers
                     .push(connection.read(buffer, self.peer_readable_region).await?);
             }
@@ -165,10 +165,10 @@ impl Driver {
             .post_send(self.grant_request.clone())
             .await?;
         let Received::Message(grant_message) = self.connection.recv().await? else {
-            bail!("expected a grant from the peer")
+            bail!("the benchmark's peer process did not respond with a memory access grant")
         };
-        let remote =
-            decode_remote(&grant_message).context("malformed grant message from the peer")?;
+        let remote = decode_remote(&grant_message)
+            .context("malformed memory access grant from the benchmark's peer process")?;
         let write_completion = self
             .connection
             .post_write(self.write_payload.clone(), remote, Some(9))
@@ -189,7 +189,7 @@ impl Driver {
                 None => {
                     self.pending_reads
                         .pop_front()
-                        .context("no buffer is available for the READ")?
+                        .context("failed to allocate a local buffer for the RDMA READ")?
                         .await?
                 }
             };

@@ -104,9 +104,9 @@ pub async fn run(arguments: RdmaArguments) -> Result<()> {
     let slice_duration = Duration::from_secs(arguments.seconds) / arguments.rounds;
     if slice_duration < SLICE_DURATION_MIN {
         bail!(
-            "--seconds {} with --rounds {} gives slices of {} ms, too short for CPU time measured \
-             in 10 ms ticks; use more seconds or fewer rounds, so that each slice is at least {} \
-             ms",
+            "--seconds {} with --rounds {} leaves only {} ms per round, too short to measure CPU \
+             time in 10 ms ticks; raise --seconds or lower --rounds, so that each round lasts at \
+             least {} ms",
             arguments.seconds,
             arguments.rounds,
             slice_duration.as_millis(),

@@ -100,7 +100,8 @@ pub(super) async fn run(arguments: &OpenArguments<'_>, gateway: &BenchGateway) -
     let is_valid_size = |size: &ByteSize| (1..=object_size.0).contains(&size.0);
     ensure!(
         object_size <= ByteSize::mib(4096) && arguments.sizes.iter().all(is_valid_size),
-        "invalid --open {object_size}: must be at most 4GiB, and --sizes between 1B and that size"
+        "invalid --open {object_size} or --sizes: --open must be at most 4GiB, and each of \
+         --sizes between 1B and the --open size"
     );
     let (bucket, content) = (
         gateway.create_bucket_and_client().await?,

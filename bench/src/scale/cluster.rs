@@ -116,7 +116,7 @@ fn register_node_command(node_id: u32) -> ClusterCommand {
 fn fetch_newer_map(group: &ClusterGroup, known_epoch: Epoch) -> Result<(Arc<ClusterMap>, u64)> {
     let reply = group.query(ClusterQuery::Map { known_epoch })?;
     let ClusterResponse::Map(map) = reply.response else {
-        bail!("unexpected response to a map query")
+        bail!("unexpected response type from the metadata service to a cluster map query")
     };
     Ok((
         map.context("the metadata service returned no newer cluster map")?,
@@ -266,7 +266,7 @@ fn measure_node_addition(group: &mut ClusterGroup, disk_count: u32) -> Result<Me
     let elapsed = start_time.elapsed();
     ensure!(
         !moves.next.is_empty(),
-        "the balancer assigned no placement group slots to the new node"
+        "rebalancing assigned no placement group slots to the newly added node"
     );
     Ok(time_measurement(
         "node addition: one balancer step",
@@ -293,7 +293,8 @@ fn measure_silent_nodes(group: &mut ClusterGroup, disk_count: u32) -> Result<Mea
     let down_count = commands.iter().filter(is_mark_down).count();
     ensure!(
         down_count == SILENT_NODE_COUNT as usize,
-        "only {down_count} of {SILENT_NODE_COUNT} silent nodes were marked down"
+        "only {down_count} of {SILENT_NODE_COUNT} nodes that stopped sending heartbeats were \
+         marked down"
     );
     group.apply(&commands)?;
     for node in SILENT_NODE_COUNT..=disk_count {
@@ -303,7 +304,8 @@ fn measure_silent_nodes(group: &mut ClusterGroup, disk_count: u32) -> Result<Mea
         let (commands, elapsed) = group.run_failure_detector(UPTIME_MARKED_OUT)?;
         ensure!(
             commands.len() == SILENT_NODE_COUNT as usize,
-            "not all silent nodes were marked out: {commands:?}"
+            "some nodes that stopped sending heartbeats were not marked out; the failure detector \
+             proposed {commands:?}"
         );
         Ok(elapsed)
     })?;

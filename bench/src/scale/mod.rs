@@ -99,7 +99,8 @@ pub async fn run(arguments: ScaleArguments) -> Result<()> {
     if !violations.is_empty() {
         let row_count: usize = tables.iter().map(ScalingTable::len).sum();
         bail!(
-            "{} of {row_count} measurements grow faster with scale than their limits allow: {}",
+            "{} of {row_count} measurements exceed their limit on growth with cluster size or \
+             object count: {}",
             violations.len(),
             violations.join("; ")
         );

@@ -302,14 +302,15 @@ fn measure_reads_in_child(
         .stdin(Stdio::null())
         .stderr(Stdio::inherit())
         .output()
-        .context("failed to start the reader process")?;
+        .context("failed to start the benchmark's metadata reader process")?;
     run.check_interrupted()?;
     ensure!(
         output.status.success(),
-        "the reader process failed: {}",
+        "the benchmark's metadata reader process failed: {}",
         output.status
     );
-    serde_json::from_slice(&output.stdout).context("failed to parse the reader process's output")
+    serde_json::from_slice(&output.stdout)
+        .context("the output of the benchmark's metadata reader process could not be parsed")
 }
 
 #[cfg(test)]

@@ -217,7 +217,7 @@ fn measure_list_pages(
         };
         let reply = group.query(&IndexQuery::List(request))?;
         let IndexResponse::List(page) = &reply.response else {
-            bail!("unexpected response to a list query")
+            bail!("unexpected response type from the metadata group to a list query")
         };
         ensure!(
             page.entries.len() == LIST_KEYS_MAX,
@@ -247,7 +247,7 @@ fn measure_lifecycle_scan(group: &ObjectGroup) -> Result<[Measurement; 3]> {
         };
         let reply = group.query(&IndexQuery::Versions(request))?;
         let IndexResponse::Versions(page) = &reply.response else {
-            bail!("unexpected response to a versions query")
+            bail!("unexpected response type from the metadata group to a query for object versions")
         };
         version_count += page.entries.len();
         totals.add(&reply);
@@ -272,7 +272,10 @@ fn measure_stripe_scan(group: &ObjectGroup, object_count: u64) -> Result<[Measur
             limit: STRIPES_MAX as u32,
         })?;
         let IndexResponse::StripesMatching(Some(page)) = &reply.response else {
-            bail!("cannot list a placement group's stripes: the stripe index is not complete")
+            bail!(
+                "cannot list a placement group's stripes: the index of stripes by placement group \
+                 is not fully built"
+            )
         };
         stripe_count += page.items.len() as u64;
         cursor = page.up_to;
@@ -294,7 +297,8 @@ fn measure_stripe_scan(group: &ObjectGroup, object_count: u64) -> Result<[Measur
         stripe_count * ROWS_PER_STRIPE + u64::from(totals.query_count) * EXTRA_ROWS_PER_PAGE;
     ensure!(
         totals.rows <= max_rows,
-        "{} rows were read to find {stripe_count} stripes: the stripe index was not used",
+        "{} rows were read to find {stripe_count} stripes: the index of stripes by placement \
+         group was not used",
         totals.rows
     );
     let growth_limits = [GrowthLimit::Constant, GrowthLimit::Fixed];

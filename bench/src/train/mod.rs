@@ -395,7 +395,7 @@ impl Bench<'_> {
             operation_count: total_stats.request_count(),
             bytes: total_stats.bytes,
             latency_stats: slowest_tenant_stats
-                .context("the tenants workload ran with no tenants")?
+                .context("the multi-tenant workload has no tenants to report on")?
                 .clone(),
             cost,
             gpu_idle_time: None,

@@ -73,7 +73,7 @@ impl<'a> ObjectCursor<'a> {
                 let data = worker.read(key, None, remaining_bytes).await?;
                 ensure!(
                     self.data_set.image_content(number).matches(0, data),
-                    "{key} was read back with different data than was written"
+                    "{key}: the data read back differs from the data written"
                 );
                 (remaining_bytes, 1)
             }
