@@ -346,14 +346,14 @@ pub async fn run_client(arguments: ClientArguments) -> Result<usize> {
         let (key, options) = ((number % OBJECT_COUNT).to_string(), GetOptions::default());
         let (buffer, result) = client.get_object(BUCKET, &key, buffer, &options).await;
         result?;
-        buffer.context("a read did not return its buffer")
+        buffer.context("the SDK did not return the caller's buffer after a read")
     };
     let (client, read) = (&client, &read);
     let warm_ups = (0..GETS_IN_FLIGHT).map(|stream| async move {
         let mut buffer = read(stream, client.buffer(OBJECT_BYTES).await?).await?;
         ensure!(
             object_content(stream, OBJECT_BYTES).matches(0, &buffer),
-            "a read returned wrong data"
+            "a read returned data that differs from what was stored"
         );
         for read_count in 1..WARM_UP_READS {
             buffer = read(stream + read_count * GETS_IN_FLIGHT, buffer).await?;

@@ -214,7 +214,7 @@ pub fn search_for_bugs(arguments: &BugsArguments) -> Result<bool> {
             are_all_found &= detection_report.is_some();
             let text = detection_report.unwrap_or_else(|| {
                 format!(
-                    "NOT FOUND with {} seeds; options: {}",
+                    "NOT FOUND: the planted bug was not detected with {} seeds; options: {}",
                     arguments.seeds, scenario.1
                 )
             });

@@ -97,7 +97,7 @@ pub async fn move_group(cluster: &Cluster, metadata: &Metadata, random_value: u6
                 let source_replica = voters[(random_value >> 8) as usize % voters.len()];
                 let destination_replica = *other_replicas
                     .first()
-                    .context("the group is already on every replica")?;
+                    .context("cannot move the metadata group: every replica already hosts it")?;
                 let outcome = metadata
                     .cluster_command(ClusterCommand::MoveGroup {
                         group,

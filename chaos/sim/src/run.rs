@@ -126,7 +126,7 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
             .endpoints()
             .into_iter()
             .next()
-            .context("the cluster has no gateway")?;
+            .context("the simulated cluster has no gateway")?;
         expiry::put_lifecycle_rule(&address).await?;
         lifecycle_day_task.spawn_local(expiry::advance_days(metadata.clone()));
     }
@@ -287,7 +287,7 @@ async fn verify_after_convergence(
         if !may_retry_with_rebuilt_indexes || !is_only_garbage(&violations) {
             return Ok(violations);
         }
-        kernel::trace_message(&format!("{report}: rebuilding the nodes' indexes"));
+        kernel::trace_message(&format!("{report}: rebuilding the nodes' shard indexes"));
         may_retry_with_rebuilt_indexes = false;
         cluster.delete_node_indexes()?;
         cluster

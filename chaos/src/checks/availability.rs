@@ -57,7 +57,8 @@ pub fn check(history: &[Record], faults: &[InjectedFault]) -> Option<Violation> 
         .collect();
     let first_failure = failures.iter().min_by_key(|record| record.start_us)?;
     let text = format!(
-        "{} requests failed through healthy gateways; the first was {} {} through {}, with outcome {:?}",
+        "{} requests to healthy gateways failed; the first was {} {} via endpoint {}, with \
+         outcome {:?}",
         failures.len(),
         first_failure.action.kind(),
         first_failure.key,
@@ -198,7 +199,7 @@ async fn retry_until_deadline(
             }
             Outcome::Failed(reason) | Outcome::Unknown(reason) => {
                 let text = format!(
-                    "{} {key} through {}: {reason}",
+                    "{} {key} via endpoint {}: {reason}",
                     action.kind(),
                     worker.endpoint.name
                 );

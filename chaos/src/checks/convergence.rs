@@ -169,8 +169,9 @@ async fn describe_pending_release(metadata: &Metadata) -> Result<Option<String>>
             };
             let applied_index = response.applied;
             return Ok(Some(format!(
-                "{group} has not released the data replaced at log index {replaced_log_index} (waiting for {blocker}); its applied index is \
-                 {applied_index}"
+                "{group} has not released the data that was overwritten or deleted at log index \
+                 {replaced_log_index} for garbage collection (waiting for {blocker}; applied \
+                 index {applied_index})"
             )));
         }
     }

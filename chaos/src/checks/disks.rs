@@ -87,7 +87,7 @@ pub fn compare_disks(cluster_dir: &Path, table: &StripeTable) -> Result<DiskRepo
             let copies = reader
                 .join()
                 .ok()
-                .context("a disk reader thread panicked")??;
+                .context("a thread that reads shards from the disks for verification panicked")??;
             copies_by_disk.insert(disk_id, copies);
         }
         anyhow::Ok(())

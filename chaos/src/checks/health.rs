@@ -285,7 +285,8 @@ pub fn check(
                 ..
             } = &window[0];
             let text = format!(
-                "the reported fault tolerance {claimed_tolerance:?} exceeds the upper bound on the actual tolerance {bound:?}"
+                "the cluster reports a fault tolerance of {claimed_tolerance:?}, but its actual \
+                 tolerance is at most {bound:?}"
             );
             Violation {
                 invariant: "I13",
@@ -378,9 +379,7 @@ pub async fn verify_claimed_tolerance(
     signal_all(Signal::CONT);
     let victim_names: Vec<String> = victims.iter().map(|(name, _)| (*name).clone()).collect();
     if stopped_count < node_count + replica_count {
-        bail!(
-            "failed to stop all of the processes {victim_names:?}: only {stopped_count} were stopped"
-        );
+        bail!("only {stopped_count} of the processes {victim_names:?} could be stopped");
     }
     read_result.with_context(|| {
         format!("data was unreadable with {victim_names:?} stopped, although that is within the reported fault tolerance")

@@ -26,7 +26,7 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
     for record in history {
         if let Outcome::Wrong(problem) = &record.outcome {
             let text = format!(
-                "{} {} through {}: {problem}",
+                "{} {} via endpoint {}: {problem}",
                 record.action.kind(),
                 record.key,
                 record.endpoint
@@ -78,7 +78,7 @@ fn to_violation(subject: &str, verdict: Verdict) -> Option<Violation> {
         ),
     };
     let text = format!(
-        "{subject}: {reason} {} of client {} through {}, with outcome {:?}",
+        "{subject}: {reason} {} of client {} via endpoint {}, with outcome {:?}",
         record.action.kind(),
         record.client,
         record.endpoint,

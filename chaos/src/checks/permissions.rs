@@ -72,7 +72,7 @@ fn check_requests(mut changes: Vec<&Record>, requests: &[&Record]) -> Vec<Violat
             _ => return None,
         };
         let text = format!(
-            "{}: {} through {} {problem} earlier",
+            "{}: {} via endpoint {} {problem} earlier",
             request.key,
             request.action.kind(),
             request.endpoint

@@ -121,7 +121,7 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
             .map_or(&[][..], Vec::as_slice);
         if let Some(problem) = check_removal(record, writes) {
             let text = format!(
-                "{}: {} through {} {problem}",
+                "{}: {} via endpoint {} {problem}",
                 record.key,
                 record.action.kind(),
                 record.endpoint
@@ -146,7 +146,7 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
             let key_entries = listed_by_key.remove(key).unwrap_or_default();
             if let Some(problem) = check_listed_versions(&key_entries, writes, record) {
                 let text = format!(
-                    "{key}: LIST versions through {}: {problem}",
+                    "{key}: ListObjectVersions via endpoint {}: {problem}",
                     record.endpoint
                 );
                 violations.push(Violation {
@@ -157,7 +157,7 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
             }
         }
         if let Some(key) = listed_by_key.keys().next() {
-            let text = format!("{key}: appears in LIST versions, but was never stored");
+            let text = format!("{key}: appears in ListObjectVersions, but was never stored");
             violations.push(Violation {
                 invariant: "I2",
                 text,

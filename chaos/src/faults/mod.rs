@@ -235,7 +235,10 @@ fn end_fault(cluster: &Cluster, action: UndoAction) -> Result<()> {
         UndoAction::EndPartition(partition) => cluster
             .network
             .as_ref()
-            .context("network isolation is not enabled")?
+            .context(
+                "cannot inject a network fault: the cluster's processes are not in separate \
+                 network namespaces",
+            )?
             .end_partition(partition),
     }
 }
@@ -303,7 +306,7 @@ fn start_fault(
         FaultKind::StopGateway => {
             let crash_point = NAMES
                 .choose(random)
-                .context("no crash points are defined")?;
+                .context("cannot inject a crash fault: no crash points are defined")?;
             let crash_point = format!(
                 "{crash_point}:{}",
                 random.random_range(1..=CRASH_POINT_HITS_MAX)
@@ -358,10 +361,10 @@ fn start_partition(
     fault_index: u16,
     random: &mut StdRng,
 ) -> Result<(UndoAction, String)> {
-    let network = cluster
-        .network
-        .as_ref()
-        .context("network isolation is not enabled")?;
+    let network = cluster.network.as_ref().context(
+        "cannot inject a network fault: the cluster's processes are not in separate network \
+             namespaces",
+    )?;
     let victim = fault.victim.as_str();
     let mut peers: Vec<&str> = cluster
         .process_names

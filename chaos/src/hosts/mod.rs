@@ -232,7 +232,7 @@ impl Workload {
             self.acknowledged_objects.borrow_mut().push((key, body));
             sleep(PUT_PAUSE).await;
         }
-        bail!("the writer ran out of object numbers")
+        bail!("the writer has used up its range of object numbers, and cannot name another object")
     }
 
     /// Waits until `PUTS_PER_PHASE` more PUTs have succeeded, and then reads every acknowledged

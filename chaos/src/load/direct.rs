@@ -82,7 +82,8 @@ impl DirectReader {
             }
             ensure!(
                 attempt + 1 < FIRST_READ_ATTEMPTS,
-                "no read through {endpoint} from a healthy cluster was direct: {served:?}"
+                "the cluster is healthy, but no read via {endpoint} was served directly by the \
+                 nodes: {served:?}"
             );
             sleep(Duration::from_secs(1)).await;
         }
@@ -164,7 +165,10 @@ impl DirectReader {
         if !is_filled_with_marker(rest) {
             self.add_violation(
                 "I3",
-                &format!("a read of {} bytes wrote past its range", data.len()),
+                &format!(
+                    "a read of {} bytes wrote outside its range of the client's buffer",
+                    data.len()
+                ),
             );
         }
         Some(buffer)
@@ -187,7 +191,7 @@ impl DirectReader {
     }
 
     fn add_violation(&mut self, invariant: &'static str, problem: &str) {
-        let text = format!("direct read through {}: {problem}", self.endpoint);
+        let text = format!("direct read via endpoint {}: {problem}", self.endpoint);
         self.report.violations.push(Violation::new(invariant, text));
     }
 }

@@ -46,7 +46,7 @@ pub async fn run(mut worker: Worker, stop_signal: watch::Receiver<bool>) -> Clie
                 let (kind, endpoint) = (action.kind(), &worker.endpoint.name);
                 stats
                     .failures
-                    .push(format!("{kind} {key} through {endpoint}: {reason}"));
+                    .push(format!("{kind} {key} via endpoint {endpoint}: {reason}"));
                 break;
             }
             stats.retry_count += 1;

@@ -187,7 +187,7 @@ async fn run_split(
         })
         .await?
     {
-        bail!("failed to end the lease under which the synthetic objects were stored: {error}");
+        bail!("failed to end the gateway lease used to store the synthetic objects: {error}");
     }
     let http_endpoint = cluster
         .http_endpoints

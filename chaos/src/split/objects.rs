@@ -81,7 +81,7 @@ impl SyntheticObjects {
         let lease = metadata.acquire_lease("loader of a metadata group").await?;
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?;
         let mut objects = Self {
-            bucket: bucket.context("the bucket does not exist")?.id,
+            bucket: bucket.context("the split test's bucket does not exist")?.id,
             lease: lease.id(),
             count,
             end_number: u64::MAX,
@@ -90,7 +90,8 @@ impl SyntheticObjects {
         };
         ensure!(
             objects.group_by_key_slot.contains(&OBJECT_GROUP_ID),
-            "no key slots are assigned to {OBJECT_GROUP_ID}"
+            "{OBJECT_GROUP_ID} owns no key slots (hash ranges of object keys), so it cannot store \
+             the test's objects"
         );
         let first_number = objects
             .numbers()

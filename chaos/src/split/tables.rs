@@ -106,7 +106,10 @@ pub(super) fn fill(cluster_dir: &Path, objects: &SyntheticObjects) -> Result<()>
         let destination_dir = ObjectGroup::tables_path(replica_dir);
         remove_dir_if_exists(&destination_dir)?;
         copy_dir(&tables_dir, &destination_dir).with_context(|| {
-            format!("failed to copy the tables to {}", destination_dir.display())
+            format!(
+                "failed to copy the metadata tables to {}",
+                destination_dir.display()
+            )
         })?;
     }
     Ok(())
