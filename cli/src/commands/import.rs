@@ -156,7 +156,9 @@ async fn cancel(
 
 fn recorded_deletions_notice(name: &BucketName) -> String {
     format!(
-        "{name} still records deletions, so that a later import does not restore deleted keys; if you will not import into it again, run `tenfour import cancel --bucket {name} --forget-deletions`"
+        "{name} still records deletions, to keep a later import from restoring deleted keys. If \
+         you will not import into this bucket again, run `tenfour import cancel --bucket {name} \
+         --forget-deletions`"
     )
 }
 
@@ -295,7 +297,8 @@ async fn finish(session: &Session, import: &Import) -> Result<()> {
     }
     if progress.counted.versions > progress.copied.versions {
         bail!(
-            "the source had {} versions, but the copy found only {}; check the source, then run `tenfour import start` again",
+            "the import counted {} versions at the source, but found only {} while copying; check \
+             whether objects were deleted from the source, then run `tenfour import start` again",
             progress.counted.versions,
             progress.copied.versions
         );

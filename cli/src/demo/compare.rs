@@ -125,11 +125,16 @@ async fn compare_file(client: &S3, key: &str, path: &std::path::Path) -> Result<
             continue;
         };
         expected_bytes.resize(data.len(), 0);
-        file.read_exact(&mut expected_bytes)
-            .with_context(|| format!("the object is longer than {}", path.display()))?;
+        file.read_exact(&mut expected_bytes).with_context(|| {
+            format!(
+                "the object read back is longer than the original file {}",
+                path.display()
+            )
+        })?;
         if expected_bytes != data {
             bail!(
-                "the object differs from {} in the {} bytes at offset {verified_bytes}",
+                "the object read back differs from the original file {} in the {} bytes at offset \
+                 {verified_bytes}",
                 path.display(),
                 data.len()
             );
@@ -138,7 +143,8 @@ async fn compare_file(client: &S3, key: &str, path: &std::path::Path) -> Result<
     }
     if file.read(&mut [0])? != 0 {
         bail!(
-            "the object ends after {verified_bytes} bytes, but {} is longer",
+            "the object read back ends after {verified_bytes} bytes, but the original file {} is \
+             longer",
             path.display()
         );
     }

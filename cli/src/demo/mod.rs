@@ -67,7 +67,10 @@ fn validate_files(files: &[PathBuf]) -> Result<()> {
         has_data |= metadata.len() > 0;
     }
     if !has_data {
-        bail!("the files are empty, so there would be no shards to lose: pass a file with data");
+        bail!(
+            "the files are empty, so the demo cannot show recovery from lost shards: pass a file \
+             with data"
+        );
     }
     Ok(())
 }

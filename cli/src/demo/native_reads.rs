@@ -33,7 +33,10 @@ pub(super) async fn run(
 fn pattern_of(object: &StoredObject) -> Result<Pattern> {
     match object.content {
         Content::Pattern { seed, len } => Ok(Pattern::new(seed, len)),
-        Content::File(_) => anyhow::bail!("{:?} is not a generated object", object.key),
+        Content::File(_) => anyhow::bail!(
+            "{:?} is not one of the objects that the demo generated",
+            object.key
+        ),
     }
 }
 
@@ -50,7 +53,7 @@ async fn read_batch(client: &Client, bucket: &str, objects: &[StoredObject]) -> 
     let elapsed_ms = started_at.elapsed().as_secs_f64() * 1e3;
     let (batch, buffer) = (
         batch?,
-        buffer.context("get_many did not return its buffer")?,
+        buffer.context("get_many did not return the caller's buffer")?,
     );
     for ((item, result), pattern) in items.iter().zip(batch.items).zip(patterns) {
         let item_result = result.with_context(|| format!("object {:?}", item.key))?;

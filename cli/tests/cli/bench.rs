@@ -479,7 +479,7 @@ fn missing_or_invalid_bench_arguments_are_reported() {
         "1000",
     ]);
     assert!(
-        short_rounds_error.contains("slices of 6 ms")
+        short_rounds_error.contains("only 6 ms per round")
             && short_rounds_error.contains("at least 500 ms"),
         "{short_rounds_error}"
     );

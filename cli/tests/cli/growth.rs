@@ -292,7 +292,10 @@ fn metadata_replica_moves_to_another_machine() {
     let address = format!("localhost:{}", listen_address.port());
     let error_text =
         run_admin_replica(&["replace", "1", &address]).expect_err("no replica is running there");
-    assert!(error_text.contains("start it there first"), "{error_text}");
+    assert!(
+        error_text.contains("first start the new replica"),
+        "{error_text}"
+    );
 
     let mut replica_config: MetaFile = config::read(&cluster.dir.join("meta-2/config.toml"))
         .expect("failed to read the replica's configuration file");

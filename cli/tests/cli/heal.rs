@@ -296,7 +296,7 @@ fn node_handles_unmounted_disks_address_change_and_duplicate_id() {
     };
     let (node, log_text) = start_node(&node_config, READY_LINE);
     assert!(
-        log_text.contains("mount its disk") && !unmounted_dir.exists(),
+        log_text.contains("mount the disk or lower") && !unmounted_dir.exists(),
         "{log_text}"
     );
     stop_node(node);
@@ -330,7 +330,7 @@ fn node_handles_unmounted_disks_address_change_and_duplicate_id() {
     );
     node_config.listen = new_addresses;
     let (node, _) = start_node(&node_config, READY_LINE);
-    let log_text = wait_for_log_text(&log_path, "configuration does not list it");
+    let log_text = wait_for_log_text(&log_path, "missing from the node's configuration");
     assert!(log_text.contains("target_id=t21"), "{log_text}");
     stop_node(node);
 }

@@ -273,7 +273,7 @@ fn usage_includes_objects_written_by_first_release() {
     // normally fails here. If startup was slow, the cluster may already have raised its level.
     let (succeeded, error_text) = run_admin(&cluster, &["usage"]);
     assert!(
-        succeeded || error_text.contains("this requires level 3"),
+        succeeded || error_text.contains("requires feature level 3"),
         "{error_text}"
     );
     let started_at = Instant::now();

@@ -645,7 +645,7 @@ fn hosts_restore_from_last_replica_or_from_node_backup() {
     }
     nodes.truncate(1);
     nodes.extend([2, 3].map(|host| hosts.start("node", host, "0.3")));
-    (2..=3).for_each(|host| hosts.wait_for("node", host, "serves only its metadata backups"));
+    (2..=3).for_each(|host| hosts.wait_for("node", host, "only the metadata backups"));
     let (succeeded, text) = hosts.admin(&["restore-metadata", "--host", "host-1", "--list"]);
     assert!(
         succeeded && text.contains("whole") && !text.contains("skipped:"),

@@ -405,7 +405,7 @@ fn clients_with_retries_see_no_errors_during_rolling_upgrade_and_rollback() {
             .await
             .expect_err("enabling versioning should fail below feature level 3");
         assert!(
-            error.to_string().contains("this requires level 3"),
+            error.to_string().contains("requires feature level 3"),
             "{error}"
         );
         raise_level(&cluster, &metadata).await;

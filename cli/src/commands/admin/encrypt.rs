@@ -50,7 +50,8 @@ pub async fn run(session: &Session, arguments: EncryptArguments) -> Result<()> {
     let progress = result.with_context(|| match &last_progress.resume_after {
         Some(key) => {
             format!(
-                "encryption is incomplete (run the command again, or resume with --after {key:?})"
+                "encryption is incomplete: some existing objects are still unencrypted (run the \
+                 command again, or resume with --after {key:?})"
             )
         }
         None if last_progress.encrypted_versions > 0 => {

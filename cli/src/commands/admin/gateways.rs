@@ -75,7 +75,10 @@ pub(super) async fn run(session: &Session, command: GatewayCommand) -> Result<()
     let matching_leases: Vec<GatewayLease<'_>> =
         leases(&status).filter(|lease| lease.name == name).collect();
     if matching_leases.is_empty() {
-        bail!("no gateway named {name:?} holds a lease; see `tenfour admin gateway list`");
+        bail!(
+            "no gateway named {name:?} is registered with the cluster; see `tenfour admin gateway \
+             list`"
+        );
     }
     if !force && !matching_leases.iter().all(GatewayLease::is_silent) {
         bail!("gateway {name:?} sent a heartbeat recently; stop it first, or use --force");

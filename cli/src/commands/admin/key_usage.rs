@@ -97,7 +97,12 @@ async fn count_bucket_usage(
         };
         let (_, page) = metadata.list_versions(request).await?;
         version_count += page.entries.len();
-        session.progress(|| format!("{version_count} versions counted in {}", bucket.name));
+        session.progress(|| {
+            format!(
+                "counted {version_count} object versions in bucket {}",
+                bucket.name
+            )
+        });
         for entry in page.entries {
             let VersionListEntry::Version(entry) = entry else {
                 continue;

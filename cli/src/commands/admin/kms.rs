@@ -371,7 +371,7 @@ async fn schedule_key_deletion(
     }
     schedule_deletion(&session.metadata().await?, id, waiting_period.0)
         .await
-        .context("failed to schedule the deletion of the key")?;
+        .context("failed to schedule the deletion of the encryption key")?;
     outln!(
         session,
         "the key {id} is now unusable, and will be deleted in {waiting_period}; until then, `tenfour admin \

@@ -103,7 +103,7 @@ fn validate_move(
     destination_replica: u64,
 ) -> Result<()> {
     if group.0 == 0 {
-        bail!("group 0 runs on every replica and cannot be moved");
+        bail!("metadata group 0 runs on every replica and cannot be moved");
     }
     let group_status = status.group(group).filter(|entry| !entry.voters.is_empty());
     let group_status = group_status.with_context(|| {
@@ -127,13 +127,13 @@ fn validate_move(
     }
     let cluster_group_status = status
         .group(MetaGroupId(0))
-        .context("no metadata replica reported the membership of group 0")?;
+        .context("no metadata replica reported the membership of metadata group 0")?;
     if !cluster_group_status.voters.contains(&destination_replica)
         && !cluster_group_status.learners.contains(&destination_replica)
     {
         bail!(
-            "there is no replica {destination_replica}; `tenfour admin replica add --learner` adds one that hosts \
-             only the groups moved to it"
+            "there is no replica {destination_replica}; add it with `tenfour admin replica add \
+             --learner`, and it will host only the metadata groups that you move to it"
         );
     }
     if !status
@@ -220,8 +220,9 @@ async fn wait_for_move(
 fn check_moved(locations: &Locations, group: MetaGroupId, destination_replica: u64) -> Result<()> {
     if !locations.may_host(group, destination_replica) {
         bail!(
-            "metadata group {} was not moved to replica {destination_replica}: the move was cancelled, or was \
-             rejected repeatedly for ten minutes; see the log of group 0's leader for the reason",
+            "metadata group {} was not moved to replica {destination_replica}: the move was \
+             cancelled, or was rejected repeatedly for ten minutes; see the log of the replica \
+             that leads metadata group 0",
             group.0
         );
     }

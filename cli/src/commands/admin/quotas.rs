@@ -162,7 +162,8 @@ async fn change_bucket_quota(
     .await?;
     let allocation_result = metadata.allocate_quota(bucket_id, quota, None).await;
     match allocation_result.context(
-        "the quota is set, but not all metadata groups enforce it yet; run the command again",
+        "the quota is set, but some metadata groups do not enforce it yet; run the command again \
+         to apply it to all of them",
     )? {
         QuotaCheck::Available(_) | QuotaCheck::Full(_) => Ok(()),
         QuotaCheck::NotCounted if quota.is_unlimited() => Ok(()),
@@ -225,8 +226,8 @@ fn owner_id(config: &Config, user: &str) -> Result<String> {
         .map(str::to_owned)
         .with_context(|| {
             format!(
-                "{user} is an IAM user, and IAM users own no buckets; set quotas on the \
-             buckets that it uses"
+                "{user} is an IAM user, and IAM users own no buckets; set quotas on the buckets \
+                 that this user writes to"
             )
         })
 }

@@ -206,8 +206,8 @@ fn with_retry_hint(error: &MetadataError) -> anyhow::Error {
 
 fn no_replica_message(address: &HostPort) -> String {
     format!(
-        "no metadata replica of this cluster responds at {address}; start it there first with \
-         `tenfour meta --config FILE`, an empty directory and a unique `id`"
+        "no metadata replica of this cluster responds at {address}; first start the new replica \
+         on that host with `tenfour meta --config FILE`, an empty directory and a unique `id`"
     )
 }
 
@@ -224,7 +224,7 @@ fn unknown_replica_message(replica: u64, voters: &BTreeSet<u64>) -> String {
 fn cluster_group_voters(status: &MetadataStatus) -> Result<BTreeSet<u64>> {
     let group = status
         .group(MetaGroupId(0))
-        .context("no metadata replica reported the voters of group 0")?;
+        .context("no metadata replica reported the voters of metadata group 0")?;
     Ok(group.voters.iter().copied().collect())
 }
 

@@ -86,7 +86,7 @@ pub(super) async fn run(session: &Session, arguments: SplitGroupArguments) -> Re
     {
         Ok(ClusterSuccess::Group(new_group)) => new_group,
         Ok(_) => bail!("unexpected response type from the metadata service"),
-        Err(error) => bail!("failed to start the split: {error}"),
+        Err(error) => bail!("failed to start the metadata group split: {error}"),
     };
     outln!(
         session,

@@ -116,11 +116,11 @@ pub(super) async fn run(session: &Session, command: TokenCommand) -> Result<()> 
                 .get(..ID_DIGITS)
                 .and_then(|id| u64::from_str_radix(id, 16).ok());
             let id = id.context(
-                "a token id must be 16 hexadecimal digits; see `tenfour admin token list`",
+                "a join token id must be 16 hexadecimal digits; see `tenfour admin token list`",
             )?;
             update_documents(&metadata, |config| {
                 if !tokens::list(config).contains_key(&id) {
-                    bail!("there is no token {id:016x}: it was revoked, or has expired");
+                    bail!("there is no join token {id:016x}: it was revoked, or has expired");
                 }
                 Ok(vec![tokens::document_update(id, None)?])
             })

@@ -446,8 +446,10 @@ async fn rotate_secret(access_key: &str, secret: SecretArguments, session: &Sess
     // Save before printing, since printing fails if the reader of stdout closes the pipe early.
     let save_result = save_root_credentials(session, &user);
     print_keys(session, &user);
-    save_result
-        .context("the secret key was changed, but saving it in the cluster's directory failed")
+    save_result.context(
+        "the secret key was changed, but the credentials file in the cluster's directory \
+             could not be updated",
+    )
 }
 
 /// Updates the root credentials file of a `tenfour up` cluster, if it holds this user's keys.
@@ -517,8 +519,8 @@ fn reject_deleted_key(config: &Config, access_key: &str) -> Result<()> {
         .filter(|user| user.is_retired_key(access_key))
     {
         bail!(
-            "the access key {access_key} was deleted, and remains only as the user's owner id; create a new \
-             one with `aws iam create-access-key --user-name {}`",
+            "the access key {access_key} was deleted, and now only identifies the user as an \
+             owner; create a new access key with `aws iam create-access-key --user-name {}`",
             user.entity.name
         );
     }

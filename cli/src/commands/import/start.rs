@@ -75,7 +75,10 @@ async fn start(session: &Session, gateway: &Gateway, arguments: &StartArguments)
     let source_label = format!("{}/{source_bucket_name}", remote.name);
     let existing_bucket = config.buckets.get(name);
     if existing_bucket.is_some() && arguments.owner.is_some() {
-        bail!("the bucket {name} already exists, so --owner cannot apply");
+        bail!(
+            "the bucket {name} already exists, so --owner cannot be used: it sets the owner of a \
+             new bucket only"
+        );
     }
     let running_import = existing_bucket.and_then(|bucket| gateway.import(bucket.id));
     let is_outage = |error: &anyhow::Error| {
@@ -205,7 +208,7 @@ fn resolve_source(
         bail!("--from names no configured remote: add it with `tenfour remote add`");
     };
     if candidates.next().is_some() {
-        bail!("several remotes have this URL: use --from REMOTE/BUCKET");
+        bail!("several remotes have the URL given in --from: use --from REMOTE/BUCKET");
     }
     if !bucket
         .bytes()

@@ -143,7 +143,7 @@ pub fn assign_host(
         if used_ids.is_removed(host.id) && host.roles().any(|role| role == "node") {
             bail!(
                 "{} was removed from the cluster as host {}, but is still listed in cluster.toml: \
-                 give this machine a different name, or remove that host from the file on the \
+                 give this machine a different name, or remove that host from cluster.toml on the \
                  metadata replica's host",
                 host.name,
                 host.id
@@ -198,8 +198,8 @@ fn reject_duplicate_name(
     };
     match host_option(section, "address") {
         Some(address) if !address.eq_ignore_ascii_case(&options.address) => bail!(
-            "host {id} at {address} is also named {} and is about to join: give this machine a \
-             different name. If it is the same machine, pass --address {address}",
+            "host {id} at {address} is about to join under the same name, {}: give this machine a \
+             different name. If that host is this machine, pass --address {address}",
             options.name
         ),
         _ => Ok(()),
@@ -245,7 +245,8 @@ fn find_replaced_host(
                 .iter()
                 .map(|(id, address)| format!("{id} at {address}"));
             bail!(
-                "--replace {name_or_id}: no such host, and no metadata replica with that id ({})",
+                "--replace {name_or_id}: no such host, and no metadata replica with that id \
+                 (known replicas: {})",
                 known_replicas.collect::<Vec<_>>().join(", ")
             );
         }

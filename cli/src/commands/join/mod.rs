@@ -199,7 +199,8 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
         .filter(|_| needs_master_key && bundle.master_key.is_none());
     if let Some(key_file) = &missing_master_key_file {
         output.print(&format!(
-            "before starting the gateway, copy the master key file {} from another gateway's host: none of the metadata hosts has it",
+            "before starting the gateway, copy the master key file {} from another gateway's \
+             host. It was not copied automatically, because none of the metadata hosts has it",
             key_file.display()
         ));
     }
@@ -342,8 +343,10 @@ async fn fetch_bundle(
     request: &BundleRequest,
 ) -> Result<(JoinBundle, String)> {
     let response = request_join(replica_address, token, &serde_json::to_vec(request)?).await?;
-    let bundle = serde_json::from_slice(&response.payload)
-        .context("failed to parse the replica's response: the replica may run a different version of tenfour")?;
+    let bundle = serde_json::from_slice(&response.payload).context(
+        "failed to parse the metadata replica's response to the join request: the replica may \
+             run a different version of tenfour",
+    )?;
     Ok((bundle, response.local_address.to_string()))
 }
 

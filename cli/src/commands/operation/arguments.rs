@@ -135,7 +135,9 @@ pub(super) fn to_command_line(
                 (Some(long), _) => options.push(format!("--{long}={text}")),
                 (None, None) => positionals.push(text),
                 (None, Some(omitted_name)) => {
-                    return Err(format!("The argument {name:?} requires {omitted_name:?}."));
+                    return Err(format!(
+                        "The argument {name:?} can be given only together with {omitted_name:?}."
+                    ));
                 }
             }
         }

@@ -241,7 +241,7 @@ fn restore_discovers_hosts_missing_from_config_file() {
     );
 
     let _nodes = [1, 2, 3, 4, 5].map(|host| hosts.start_with_readiness_probe("node", host));
-    (1..=5).for_each(|host| hosts.wait_for("node", host, "serves only its metadata backups"));
+    (1..=5).for_each(|host| hosts.wait_for("node", host, "only the metadata backups"));
     assert_eq!(
         readiness_status("node", 1),
         Some(503),

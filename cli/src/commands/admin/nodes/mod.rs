@@ -181,8 +181,9 @@ async fn add(
     let is_managed_by_up = session.local_cluster_dir().is_some();
     if !is_managed_by_up && (count.is_some() || skip_admission) {
         bail!(
-            "--count and --hold apply only to a cluster run by `tenfour up`; otherwise start \
-             `tenfour node` on the new machines, which then register and wait"
+            "--count and --hold apply only to a cluster run by `tenfour up`. In other clusters, \
+             start `tenfour node` on each new machine, then run this command without these \
+             options to admit the nodes"
         );
     }
     let nodes: Vec<NodeId> = match (nodes.is_empty(), is_managed_by_up) {
@@ -200,7 +201,7 @@ async fn add(
     if nodes.is_empty() {
         bail!(
             "no node is waiting to be admitted; start `tenfour node --config FILE` on the new \
-             machine, which then registers and waits"
+             machine, then run this command again"
         );
     }
     if skip_admission {
@@ -218,9 +219,10 @@ async fn add(
 
 /// Asks `tenfour up` to start more nodes, and waits until they have registered.
 async fn start_nodes(metadata: &Metadata, session: &Session, count: u32) -> Result<Vec<NodeId>> {
-    let dir = session
-        .local_cluster_dir()
-        .context("only `tenfour up` can start nodes")?;
+    let dir = session.local_cluster_dir().context(
+        "only `tenfour up` can start nodes, and it does not manage this cluster; start \
+             `tenfour node` on the new machine",
+    )?;
     let nodes: Vec<NodeId> = add_nodes(dir, count)?.into_iter().map(NodeId).collect();
     let deadline = Instant::now() + READY_TIMEOUT.scaled();
     loop {
@@ -262,7 +264,8 @@ async fn replace(
             }
         }
         None => bail!(
-            "specify the node that replaces node {}; it must be registered and waiting to be admitted",
+            "specify the node that replaces node {}; the new node must be registered and waiting \
+             to be admitted",
             old_node.0
         ),
     };

@@ -48,7 +48,10 @@ fn check_restore_is_needed(
         .iter()
         .any(|(address, _)| Some(address) == own_address)
     {
-        bail!("this host's replica is running; stop it first (`systemctl stop tenfour@meta`)");
+        bail!(
+            "this host's metadata replica is running; stop it first (`systemctl stop \
+             tenfour@meta`)"
+        );
     }
     // Ignore replicas that know no voters: they have an empty directory and are waiting to join.
     let is_member = |replica: &ReplicaStatus| {
@@ -91,9 +94,9 @@ fn check_restore_is_needed(
              lost. Start this replica unchanged, without restoring"
         ),
         RestoreSourceKind::Backup => bail!(
-            "replica {replica_ids} is responding, and is newer than any backup. Restore from it by \
-             running `tenfour admin restore-metadata --from-replica DIR` on its host. To \
-             restore a backup anyway, stop it first"
+            "replica {replica_ids} is responding, and its metadata is newer than any backup. To \
+             restore from that replica, run `tenfour admin restore-metadata --from-replica DIR` \
+             on its host. To restore a backup anyway, stop it first"
         ),
         RestoreSourceKind::Replica => {}
     }
@@ -115,7 +118,7 @@ pub(super) fn reject_if_behind(
         if let Some(newer_replica) = responding_replicas.iter().find(is_ahead) {
             bail!(
                 "replica {} is responding, and is ahead of this one in metadata group {group}. \
-                 Run the restore on that replica's host instead, or stop it first",
+                 Run the restore on that replica's host instead, or stop that replica first",
                 newer_replica.replica
             );
         }

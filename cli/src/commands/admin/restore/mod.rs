@@ -169,9 +169,9 @@ impl RestoreJob {
         if let Some(dir) = &arguments.from_replica {
             return self.run_from_replica(dir, arguments.yes);
         }
-        let disks = self
-            .open_disks()?
-            .context("restoring a backup requires access to the disks")?;
+        let disks = self.open_disks()?.context(
+            "cannot restore a metadata backup without access to the storage disks that hold it",
+        )?;
         let backups = disks.list_backups();
         if arguments.list {
             print_backups(&self.session, &backups);
@@ -248,8 +248,8 @@ impl RestoreJob {
             );
         }
         let survivor = Survivor::open(dir, self.cluster_config.cluster_id()?).context(
-            "failed to open the replica's store; the replica must be stopped (`systemctl stop \
-             tenfour@meta`)",
+            "failed to open the metadata replica's store; the replica must be stopped (`systemctl \
+             stop tenfour@meta`)",
         )?;
         let joining_replicas = self.replicas_to_rejoin(&survivor)?;
         let (disks, survivor_backup_history) = (self.open_disks()?, survivor.backups()?);
@@ -369,7 +369,7 @@ impl RestoreJob {
             }
             DiskSource::Nodes(addresses) => Handle::current()
                 .block_on(RecoveryDisks::from_nodes(cluster, cluster_key, addresses))
-                .context("failed to connect to the nodes")?,
+                .context("failed to connect to the storage nodes that hold the metadata backups")?,
         };
         for (location, reason) in &failures {
             noteln!(self.session, "  skipped: {location}: {reason}");
@@ -377,9 +377,8 @@ impl RestoreJob {
         if disks.disk_count() == 0 {
             match &self.disk_source {
                 DiskSource::Nodes(addresses) => bail!(
-                    "none of the {} nodes returned its disks' contents; check that they are \
-                     running. While the metadata service is down, a node serves its backups only from ten seconds \
-                     after it starts",
+                    "none of the {} nodes listed the backups on its disks; check that the nodes \
+                     are running. If they have just started, wait ten seconds and try again",
                     addresses.len()
                 ),
                 _ => bail!(

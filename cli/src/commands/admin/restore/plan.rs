@@ -148,17 +148,17 @@ pub(super) async fn for_multi_host_cluster(
         job.replicas = replica_addresses.into_iter().map(to_location).collect();
         job.mismatch_log_path = output_dir.join("restored-metadata.txt");
         job.next_steps = format!(
-            "copy {}/replica-N to the machine of replica N ({replica_addresses_text}), as the `folder` in its \
-             configuration, and start all replicas. Set `replace_lost = true` on each replica whose \
-             configured id differs from N",
+            "copy {}/replica-N to the machine of replica N ({replica_addresses_text}), set \
+             `folder` in that replica's configuration to the copy, and start all replicas. Set \
+             `replace_lost = true` on each replica whose configured id differs from N",
             output_dir.display()
         );
         return Ok(job);
     }
     if !arguments.disk_dirs.is_empty() && arguments.from_replica.is_none() {
         bail!(
-            "--targets requires --into DIR: the directory in which to create the replicas' data \
-             directories, to be copied to their machines"
+            "--targets requires --into DIR. The restore creates one data directory per metadata \
+             replica in DIR, which you then copy to the replicas' machines"
         );
     }
     check_running_as_owner(&meta_config.dir)?;
@@ -230,7 +230,7 @@ async fn find_disks(
     let (cluster_id, cluster_key) = (cluster_config.cluster_id()?, cluster_config.cluster_key()?);
     let discovery = discover(cluster_id, &cluster_key, seeds)
         .await
-        .context("failed to connect to the nodes")?;
+        .context("failed to connect to the storage nodes that hold the metadata backups")?;
     Ok((
         if arguments.skip_disks {
             DiskSource::Skipped

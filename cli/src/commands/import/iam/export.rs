@@ -174,9 +174,12 @@ fn take_file<T: DeserializeOwned>(files: &mut Files, name: &str) -> Result<BTree
 fn read_with_budget(reader: impl Read, budget_bytes: &mut u64) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let size = reader.take(*budget_bytes + 1).read_to_end(&mut bytes)?;
-    *budget_bytes = budget_bytes
-        .checked_sub(size as u64)
-        .with_context(|| format!("the export is larger than {}", ByteSize(EXPORT_BYTES_MAX)))?;
+    *budget_bytes = budget_bytes.checked_sub(size as u64).with_context(|| {
+        format!(
+            "the MinIO IAM export is larger than {}",
+            ByteSize(EXPORT_BYTES_MAX)
+        )
+    })?;
     Ok(bytes)
 }
 
@@ -187,8 +190,8 @@ fn is_export_file(file_name: &str) -> bool {
 }
 
 fn unzip(bytes: &[u8]) -> Result<Files> {
-    let archive =
-        ZipArchive::from_slice(bytes).context("the export is not a complete ZIP archive")?;
+    let archive = ZipArchive::from_slice(bytes)
+        .context("the MinIO IAM export is not a complete ZIP archive")?;
     let (mut files, mut budget_bytes) = (Files::new(), EXPORT_BYTES_MAX);
     let mut headers = archive.entries();
     while let Some(header) = headers.next_entry()? {

@@ -205,7 +205,7 @@ impl<'a> Planner<'a> {
         }
         for name in &export.unknown_files {
             self.plan_entry::<()>(EntryKind::File, name, |_, _| {
-                bail!("this file is not a known part of a MinIO export")
+                bail!("skipped: this file is not a recognised part of a MinIO IAM export")
             });
         }
     }
@@ -330,8 +330,8 @@ impl<'a> Planner<'a> {
         let has_claim = |name: &&str| account.claim(name).is_some();
         ensure!(
             !EXTERNAL_IDENTITY_CLAIMS.iter().any(has_claim),
-            "its parent {parent_name} is an LDAP or OpenID user; create an IAM user or a role for \
-             the application"
+            "its parent user {parent_name} is an LDAP or OpenID user; create an IAM user or a \
+             role for the application"
         );
         ensure!(
             !self.export.users.contains_key(access_key),
@@ -594,7 +594,8 @@ impl<'a> Planner<'a> {
         );
         ensure!(
             key.len() + text.len() <= IAM_DOCUMENT_BYTES_MAX,
-            "the {} {} would have too many keys, groups and policies to be stored",
+            "the {} {} would exceed the size limit: it has too many access keys, groups and \
+             policies",
             D::KIND,
             document.name()
         );
