@@ -217,7 +217,7 @@ func (client *Client) try(ctx context.Context, request *request, read func(*http
 }
 
 func broken(err error) *Error {
-	return &Error{Kind: Unreachable, Text: "the connection failed or could not be established: " + err.Error(), Retryable: true}
+	return &Error{Kind: Unreachable, Text: "the connection to the gateway failed or could not be established: " + err.Error(), Retryable: true}
 }
 
 // do makes a request until it succeeds, fails for good, or has been tried often enough.
@@ -280,7 +280,7 @@ func (client *Client) do(ctx context.Context, request *request, read func(*http.
 		isUnknown = isUnknown || unknownNow && failure.Retryable
 		if left == 0 || !failure.Retryable || (unknownNow && request.isUnsafe && !client.config.Overwrite) {
 			if isUnknown {
-				text := "the connection failed and the outcome is unknown: the change was applied completely or not at all; read it back or resend it"
+				text := "the connection to the gateway failed and the outcome is unknown: the change was applied completely or not at all; read the object to check, or resend the request"
 				return &Error{Kind: OutcomeUnknown, Text: text, Retryable: true, OutcomeUnknown: true}
 			}
 			return failure

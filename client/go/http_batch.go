@@ -46,7 +46,7 @@ func (client *Client) getMany(ctx context.Context, bucket string, items []GetIte
 		mutex.Lock()
 		defer mutex.Unlock()
 		if count > int64(len(into)) {
-			text := fmt.Sprintf("the item has %d bytes, which do not fit in the rest of the buffer: pass a larger buffer, or request fewer items", count)
+			text := fmt.Sprintf("this batch item needs %d bytes, more than is left in the buffer: pass a larger buffer, or request fewer items", count)
 			failure := &Error{Kind: BufferTooSmall, Code: "BufferTooSmall", Text: text}
 			missingBytes, oversized = missingBytes+count, append(oversized, failure)
 			return nil, failure

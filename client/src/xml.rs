@@ -11,7 +11,9 @@ pub(crate) fn check_root(xml: &str, name: &str) -> Result<(), ClientError> {
 }
 
 fn missing_element_error(name: &str) -> ClientError {
-    ClientError::Malformed(format!("missing or invalid <{name}> element"))
+    ClientError::Malformed(format!(
+        "missing or invalid <{name}> element in the XML response"
+    ))
 }
 
 /// Decodes text that S3 encoded for `encoding-type=url`, in which `+` is a space.

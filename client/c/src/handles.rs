@@ -222,7 +222,7 @@ async fn read_into_new_vec(
     let mut data = Vec::new();
     data.try_reserve_exact(size).map_err(|_| {
         CallError::invalid_argument(format!(
-            "failed to allocate {size} bytes for a view: request a shorter range"
+            "failed to allocate {size} bytes for a view of the object: request a shorter range"
         ))
     })?;
     data.resize(size, 0);

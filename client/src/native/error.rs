@@ -19,20 +19,22 @@ pub enum Error {
     Connect(#[source] NotConnected),
     /// The peer did not prove that it is a gateway that knows this user's secret key, or it
     /// violated the protocol.
-    #[error("the gateway cannot be trusted: {0}")]
+    #[error("the gateway failed authentication or violated the protocol: {0}")]
     Untrusted(&'static str),
     /// The gateway rejected the request.
     #[error("{0}")]
     Refused(Refusal),
     /// The connection broke, an HTTP connection could not be established, or no response arrived in
     /// time. The request definitely had no effect.
-    #[error("the connection failed or could not be established; nothing was changed")]
+    #[error(
+        "the connection to the gateway failed or could not be established; nothing was changed"
+    )]
     Broken,
     /// Like `Broken`, but the outcome is unknown: the request was applied either completely or not
     /// at all.
     #[error(
-        "the connection failed and the outcome is unknown: the change was applied completely or \
-         not at all; read it back or resend it"
+        "the connection to the gateway failed and the outcome is unknown: the change was applied \
+         completely or not at all; read the object to check, or resend the request"
     )]
     OutcomeUnknown,
     /// A conditional read found that the object has not changed.

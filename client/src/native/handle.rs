@@ -326,7 +326,8 @@ impl ObjectHandle {
             tracing::warn!(
                 bucket = self.bucket(),
                 key = self.key(),
-                "the data of a one-sided read does not match its checksums; using requests instead"
+                "the data of a one-sided RDMA read does not match its checksums; falling back to \
+                 read requests to the gateway"
             );
         }
         is_valid
@@ -440,7 +441,10 @@ impl ObjectHandle {
 
     fn binding(&self) -> Result<Arc<Binding>, Error> {
         read_lock(&self.inner.binding).clone().ok_or_else(|| {
-            let message = format!("The handle of {} is closed.", self.key());
+            let message = format!(
+                "Cannot use object {}: its handle is closed. Open the object again.",
+                self.key()
+            );
             permanent_error(NO_SUCH_HANDLE, message)
         })
     }

@@ -136,7 +136,8 @@ impl HttpClient {
         if let Err(error @ ClientError::Unreachable(_)) = &response
             && !self.has_responded()
         {
-            tracing::warn!(%error, "cannot connect to the HTTP endpoint, which has never responded; check its address");
+            tracing::warn!(%error, "cannot connect to the HTTP endpoint, and no earlier request reached it either; \
+                 check its address");
         }
         response.map_err(|error| classify_http_error(error, is_mutation))
     }

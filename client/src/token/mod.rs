@@ -103,7 +103,7 @@ pub enum TokenCallError {
     #[error("the RDMA transfer failed: {0}")]
     Transfer(#[from] OperationError),
     /// The number of bytes transferred differs from the number requested.
-    #[error("transferred {moved} bytes, expected {wanted}")]
+    #[error("the RDMA transfer moved {moved} bytes, but {wanted} were requested")]
     Length {
         /// Bytes transferred, as reported by the gateway.
         moved: u64,

@@ -187,7 +187,7 @@ impl CudaArray {
             .and_then(|digits| digits.parse::<usize>().ok());
         let element_bytes = element_bytes.ok_or_else(|| {
             PyTypeError::new_err(format!(
-                "cannot determine the element size of type {typestr:?}"
+                "cannot determine the element size of the GPU array's type {typestr:?}"
             ))
         })?;
         let shape = required_item("shape")?.extract::<Vec<i64>>()?;

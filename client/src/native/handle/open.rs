@@ -233,8 +233,8 @@ impl ObjectHandle {
             result = open(Some(version)).await;
             if result.as_ref().is_err_and(is_access_denied) {
                 let message = format!(
-                    "The opened version of {} is no longer current, and opening it again by its id \
-                     was denied: that needs s3:GetObjectVersion.",
+                    "Cannot reopen {}: the opened version is no longer current, and opening it by \
+                     version id requires the s3:GetObjectVersion permission.",
                     self.key()
                 );
                 return Err(permanent_error("StaleHandle", message));
@@ -255,8 +255,8 @@ impl ObjectHandle {
     fn explain_reopen_error(&self, error: Error) -> Error {
         if is_access_denied(&error) {
             let message = format!(
-                "Access denied when the handle of {} was opened again. Either the user has lost \
-                 permission to read the object, or it was deleted and the user lacks s3:ListBucket.",
+                "Access denied while reopening object {}. Either the user has lost permission to \
+                 read the object, or it was deleted and the user lacks s3:ListBucket.",
                 self.key()
             );
             return permanent_error("AccessDenied", message);
@@ -265,8 +265,8 @@ impl ObjectHandle {
             return error;
         }
         let message = format!(
-            "The opened version of {} was overwritten or deleted, and no gateway keeps it for this \
-             handle. Open the object again to read its current version.",
+            "The opened version of {} was overwritten or deleted, and the gateway no longer \
+             retains it for this handle. Open the object again to read its current version.",
             self.key()
         );
         permanent_error("StaleHandle", message)
