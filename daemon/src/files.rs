@@ -37,7 +37,10 @@ pub fn free_bytes(path: &Path) -> Result<u64> {
 /// renames it, and syncs the directory.
 pub fn write_private_text(path: &Path, text: &str) -> Result<()> {
     let Some(dir) = path.parent() else {
-        bail!("{} has no parent directory", path.display())
+        bail!(
+            "cannot write {}: the path has no parent directory",
+            path.display()
+        )
     };
     let error_context = || format!("failed to write {}", path.display());
     let temp_path = path.with_extension("new");

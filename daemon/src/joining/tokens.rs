@@ -52,7 +52,10 @@ const NEW_TOKEN_HINT: &str = "create a new one with `tenfour admin token create`
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidTokenError {
     /// The cluster has no record of the token.
-    #[error("the join token was revoked, or expired long ago: {}", NEW_TOKEN_HINT)]
+    #[error(
+        "the join token was revoked, or has expired and been removed: {}",
+        NEW_TOKEN_HINT
+    )]
     Unknown,
     /// The token expired at this time, in milliseconds since the Unix epoch.
     #[error("the join token expired {} ago: {}", format_age_since(*.0), NEW_TOKEN_HINT)]

@@ -37,11 +37,11 @@ pub fn ensure_metadata_not_lost(
     }
     let dir = root.display();
     bail!(
-        "{dir}: the metadata of this cluster is missing ({} have none), but {initialized_count} nodes \
-         hold its shards. A new metadata service would not know any of the objects. Put the \
-         metadata directories back, or restore them from the newest backup on the nodes: `tenfour \
-         admin restore-metadata --replace --data {dir}`. To start an empty cluster, remove \
-         {dir} or choose another directory with --data",
+        "{dir}: the metadata of this cluster is missing (no data in {}), but {initialized_count} \
+         nodes still hold object data. A new metadata service would not know any of the objects. \
+         Put the metadata directories back, or restore them from the newest backup on the nodes: \
+         `tenfour admin restore-metadata --replace --data {dir}`. To start an empty cluster, \
+         remove {dir} or choose another directory with --data",
         replica_names.join(", ")
     );
 }
@@ -88,8 +88,8 @@ mod tests {
         std::fs::write(disk_dir.join(SUPERBLOCK_FILE_NAME), b"x").unwrap();
         let error_text = check().unwrap_err().to_string();
         assert!(
-            error_text.contains("meta-1, meta-2, meta-3 have none")
-                && error_text.contains("1 nodes hold"),
+            error_text.contains("no data in meta-1, meta-2, meta-3")
+                && error_text.contains("1 nodes still hold"),
             "{error_text}"
         );
         std::fs::create_dir_all(dir.path().join("meta-3/data/log")).unwrap();

@@ -85,7 +85,7 @@ pub async fn resolve_configured_disks<'a>(
         if !map.disks.contains_key(&disk.id)
             && let Err(error) = check_new_disk_is_mounted(section)
         {
-            tracing::error!(target_id = %disk.id, "failed to create a new disk: {error:#}");
+            tracing::error!(target_id = %disk.id, "failed to initialise a new disk: {error:#}");
             unmounted_error = Some(error);
             continue;
         }
@@ -175,8 +175,8 @@ pub fn check_capacity(dir: &Path, capacity: ByteSize) -> Result<()> {
         && !dir.join(SUPERBLOCK_FILE_NAME).exists()
     {
         bail!(
-            "capacity = {capacity}, but the file system of {} has only {}: mount its disk, or \
-             lower the capacity, and restart the node",
+            "capacity = {capacity}, but the file system of {} has only {}: mount the disk or \
+             lower `capacity`, then restart the node",
             dir.display(),
             ByteSize(filesystem_bytes)
         );
@@ -222,7 +222,7 @@ async fn resolve_disk<'a>(
     match metadata
         .cluster_command(command)
         .await
-        .context("failed to allocate a disk id for the disk that replaces a lost one")?
+        .context("failed to allocate a disk id for the replacement of a lost disk")?
     {
         Ok(ClusterSuccess::Disk(id)) => match move_leftovers_aside(&section.dir) {
             Ok(()) => {
@@ -242,8 +242,8 @@ async fn resolve_disk<'a>(
             {
                 tracing::error!(
                     configured = %configured_id, directory = %dir, %error,
-                    "the disk is lost, and stays out of service until the leftover files in its \
-                     directory (a mount point) are moved away or deleted"
+                    "the disk was marked lost, and its directory is a mount point that still \
+                     holds old files; move or delete them to put the disk back in service"
                 );
                 Ok(ConfiguredDisk {
                     is_blocked_by_leftovers: true,

@@ -329,8 +329,8 @@ async fn wait_for_signal_and_drain(
     }
     tracing::info!(
         drain = ?drain_period,
-        "draining: the gateway now reports not ready, and keeps serving for the drain period \
-         before it exits"
+        "draining before shutdown: the gateway now fails its readiness check, but keeps serving \
+         requests until the drain period ends"
     );
     tokio::select! {
         () = sleep(drain_period) => {}
@@ -496,8 +496,9 @@ fn rdma_token_memory_bytes(file: &GatewayFile) -> Result<usize> {
     }
     if token_bytes + CLIENT_MEMORY_BYTES_MIN > file.rdma_memory.as_usize() {
         bail!(
-            "rdma_token_memory is taken from rdma_memory, and must leave at least 16 MiB for the \
-             native protocol: raise rdma_memory, or lower rdma_token_memory (0 disables RDMA tokens)"
+            "rdma_token_memory is part of rdma_memory, and must leave at least 16 MiB of it for \
+             native protocol clients: raise rdma_memory, or lower rdma_token_memory (0 disables \
+             RDMA tokens)"
         );
     }
     Ok(token_bytes)

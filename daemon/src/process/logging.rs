@@ -34,8 +34,8 @@ pub(super) fn apply_and_reload_on_sighup<T: ProcessFile + LogOptions>(
                     tracing::warn!(
                         path = %path.display(),
                         log_level = level,
-                        "reloaded the logging options; all other changes take effect at the next \
-                         start"
+                        "reloaded the logging options; other configuration changes take effect at \
+                         the next start"
                     );
                 }
                 Err(error) => tracing::error!(

@@ -60,8 +60,8 @@ async fn run_replica(
         tracing::warn!(
             directory = %dir,
             %error,
-            "failed to restrict access to the directory: other users may be able to read the \
-             secret keys in it"
+            "failed to restrict access to the metadata directory: other users may be able to read \
+             the secret keys in it"
         );
     }
     let markers = bootstrap_markers(&path, &file.dir);
@@ -99,7 +99,7 @@ async fn run_replica(
     readiness.set(Err(NotReadyReason::Stopping));
     server.shutdown().await;
     fatal_reason.map_or(Ok(()), |reason| {
-        bail!("the replica must be restarted: {reason}")
+        bail!("the metadata replica must be restarted: {reason}")
     })
 }
 

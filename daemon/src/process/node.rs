@@ -264,7 +264,7 @@ async fn open_disks_and_register<'a>(
          was copied from another node, give this node and its disks their own `id`s"
     );
     tokio::select! {
-        () = wait_for_any_disk(&disk_configs) => tracing::info!("a disk has appeared; starting the node"),
+        () = wait_for_any_disk(&disk_configs) => tracing::info!("one of the node's configured disks is now available; starting the node"),
         () = wait_for_out_state(metadata, id, true) => {}
     }
     Ok(None)
@@ -526,8 +526,8 @@ async fn heartbeat_loop(
         if let Some(disk) = disk_to_replace {
             let dir = disk.section.dir.display();
             bail!(
-                "the directory {dir} of disk {} is missing; exiting so that a restart initialises it as \
-                 a new disk",
+                "the directory {dir} of disk {} is missing; exiting so that a restart initialises \
+                 the directory as a new disk",
                 disk.id
             );
         }
@@ -587,7 +587,7 @@ async fn heartbeat_loop(
                 if let Some(suppressed_count) =
                     log_limiter.should_log(&error.to_string(), Instant::now().into_std())
                 {
-                    tracing::warn!(%error, suppressed = suppressed_count, "failed to send a heartbeat");
+                    tracing::warn!(%error, suppressed = suppressed_count, "failed to send a heartbeat to the metadata service");
                 }
             }
             Ok(response) => {

@@ -79,10 +79,10 @@ impl UnconfiguredDisks {
                 tracing::error!(
                     target_id = %id,
                     timeout = ?timeout.scaled(),
-                    "the cluster assigns this disk to the node, but the node's configuration does \
-                     not list it. After the timeout, the disk will be marked lost and its shards rebuilt \
-                     elsewhere. If the disk still exists, add it back to the configuration and \
-                     restart the node before then"
+                    "a disk that belongs to this node is missing from the node's configuration. \
+                     After the timeout, the disk will be marked lost and its shards rebuilt \
+                     elsewhere. To keep the disk, add it back to the configuration and restart \
+                     the node before then"
                 );
                 Instant::now()
             });

@@ -89,7 +89,7 @@ pub fn reject_port_conflicts(listeners: &[HostPort]) -> Result<()> {
                 && (*other == address || is_wildcard(other) || is_wildcard(address))
         };
         if let Some(other) = listeners.iter().take(position).find(conflicts_with_address) {
-            bail!("{other} and {address} use the same port");
+            bail!("the listen addresses {other} and {address} use the same port");
         }
     }
     Ok(())
@@ -297,7 +297,8 @@ impl Validate for GatewayFile {
             let dir = section.file.as_deref().map(crate::files::parent_dir);
             ensure!(
                 dir.is_none_or(Path::is_dir),
-                "audit: the directory of `file` does not exist"
+                "audit: the directory that should contain the audit log (the `file` option) does \
+                 not exist"
             );
         }
         for section in &self.sign_in {

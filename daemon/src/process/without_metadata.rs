@@ -40,8 +40,9 @@ pub(super) async fn serve_backups_until<T>(
             Ok(None) => {}
             Ok(Some(node)) => {
                 tracing::warn!(
-                    "the metadata service is unavailable; until it is back, this node serves only \
-                     its metadata backups, for `tenfour admin restore-metadata`"
+                    "the metadata service is unavailable; until it is back, this node serves no \
+                     object data, only the metadata backups needed by `tenfour admin \
+                     restore-metadata`"
                 );
                 let connect_result = connect_future.await;
                 node.shutdown().await;

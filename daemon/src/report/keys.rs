@@ -64,8 +64,8 @@ pub fn key_status_lines(config: &Config, counters: Option<&Counters>) -> Vec<Str
         let gateway_count = counter_value(name);
         if gateway_count > 0 {
             lines.push(format!(
-                "gateways with {problem}: {gateway_count}; they reject requests that need the cluster's \
-                 encryption keys"
+                "gateways with {problem}: {gateway_count}; these gateways reject requests that \
+                 need the cluster's encryption keys"
             ));
         }
     }
@@ -99,8 +99,9 @@ pub fn describe_restored(
             format!("restored {key_count} encryption keys; the master key can unwrap them")
         }
         (_, None) => format!(
-            "restored {key_count} encryption keys, wrapped by the master key {required_master_key_ids}: without it, \
-             gateways cannot read the objects encrypted with these keys"
+            "restored {key_count} encryption keys, wrapped by the master key \
+             {required_master_key_ids}: gateways need that master key to read the objects \
+             encrypted with these keys"
         ),
         (_, Some(_)) => format!(
             "restored {key_count} encryption keys, but THE MASTER KEY {required_master_key_ids} IS MISSING. That master key is needed to \

@@ -56,7 +56,9 @@ fn set_option(table: &mut Table, option_path: &[String], value: Value) -> Result
                 .entry(name)
                 .or_insert_with(|| Value::Table(Table::new()));
             let section = section.as_table_mut().with_context(|| {
-                format!("the option {name} is not a section, so it has no nested options")
+                format!(
+                    "cannot set a nested option under {name}: it is a single option, not a section"
+                )
             })?;
             set_option(section, rest, value)?;
         }
