@@ -179,7 +179,8 @@ fn check_memlock(role: &Role, limits: Limits, needs_rdma: bool) -> Option<Findin
         ..
     } = *role;
     let message_prefix = format!(
-        "an RDMA device locks {} of the {role_name}'s memory, and its memlock limit allows",
+        "an RDMA device locks {} of the {role_name}'s memory, and the {role_name}'s memlock limit \
+         allows",
         ByteSize(registered_bytes)
     );
     let finding = if limits.memlock >= registered_bytes {
@@ -209,7 +210,8 @@ fn check_nofile(role: &Role, limits: Limits) -> Finding {
         return Finding::ok(
             TOPIC,
             format!(
-                "the {role_name}'s open file limit covers the {descriptor_count} files that it may need"
+                "the {role_name}'s open file limit is high enough for the {descriptor_count} \
+                 files that it may need"
             ),
         );
     }

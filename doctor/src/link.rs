@@ -91,8 +91,8 @@ fn no_device_finding(root: &HostRoot, needs_rdma: bool) -> Finding {
         true => Finding::fatal(
             TOPIC,
             format!(
-                "{text}, but its configuration requires one: remove whichever it has of \
-                 `fabric = \"verbs\"`, `client_token_memory`, and listen addresses that start with \
+                "{text}, but its configuration requires one: to run without RDMA, remove `fabric \
+                 = \"verbs\"`, `client_token_memory`, and any listen address that starts with \
                  `verbs:` or `auto:`"
             ),
         ),
@@ -259,7 +259,8 @@ fn check_pcie_slot(root: &HostRoot, port: &RdmaPort) -> Option<Finding> {
         None => return None,
     };
     let text = format!(
-        "the card of {} uses only {degraded_pcie_text}: try another slot, or check the slot's BIOS settings",
+        "the card of {} uses only {degraded_pcie_text}: move it to another PCI Express slot, or \
+         check the slot's BIOS settings",
         port.name()
     );
     Some(Finding::warning(TOPIC, text))

@@ -127,9 +127,9 @@ fn check_acs(root: &HostRoot) -> Finding {
         ),
         _ => {
             let text = format!(
-                "{} PCI bridges route transfers between cards and GPUs through the CPU (ACS): \
-                 disable ACS after every boot, unless devices are passed through to virtual machines \
-                 on this host",
+                "{} PCI bridges route transfers between RDMA cards and GPUs through the CPU \
+                 (ACS): disable ACS after every boot, unless devices are passed through to \
+                 virtual machines on this host",
                 redirecting_bridges.len()
             );
             let disable_command =

@@ -73,7 +73,10 @@ fn check_endpoint(
         .filter(|_| endpoint.is_tcp)
         .find(is_conflicting)
     else {
-        return Finding::ok(TOPIC, format!("{address} is free for the {role_name}"));
+        return Finding::ok(
+            TOPIC,
+            format!("the {role_name} can listen on {address}: the port is not in use"),
+        );
     };
     match find_socket_owner(root, processes, &conflicting_listener.inode) {
         None => {
@@ -259,11 +262,15 @@ mod tests {
                 .starts_with("the node is listening on")
         );
         assert!(
-            run_check("meta", "10.0.0.4:9472").text.contains("is free"),
+            run_check("meta", "10.0.0.4:9472")
+                .text
+                .contains("not in use"),
             "an established connection must not count as a listener"
         );
         assert!(
-            run_check("meta", "127.0.0.2:9101").text.contains("is free"),
+            run_check("meta", "127.0.0.2:9101")
+                .text
+                .contains("not in use"),
             "every address in 127.0.0.0/8 should count as local"
         );
         let non_local_finding = run_check("meta", "10.0.0.5:9101");

@@ -59,8 +59,12 @@ pub async fn check(root: &HostRoot, host_config: &HostConfig, peer: &str) -> Res
     let peer_info: Option<PeerInfo> = timeout(connect_timeout, session.receive())
         .await
         .context("timed out waiting for the peer to send its interface and port information")??;
-    let peer_info = peer_info
-        .with_context(|| format!("{address} closed the connection: see its log for the reason"))?;
+    let peer_info = peer_info.with_context(|| {
+        format!(
+            "{address} closed the connection: see the output of `tenfour doctor --serve` on that \
+             host"
+        )
+    })?;
     let mut findings = check_latency_and_clock_skew(&mut session, peer_address.ip()).await?;
     findings.extend(
         check_mtu(
@@ -153,7 +157,10 @@ async fn check_latency_and_clock_skew(
 /// Returns the finding for a clock skew. The measurement may be off by up to `min_round_trip`,
 /// which is therefore subtracted before comparing with the thresholds.
 fn skew_finding(skew: Duration, min_round_trip: Duration, peer_ip: IpAddr) -> Finding {
-    let text = format!("the clocks differ by {:.1} ms", skew.as_secs_f64() * 1e3);
+    let text = format!(
+        "the two hosts' clocks differ by {:.1} ms",
+        skew.as_secs_f64() * 1e3
+    );
     let with_clock_fix = |finding: Finding| {
         finding
             .with_fix("chronyc makestep")

@@ -104,7 +104,7 @@ mod tests {
             "path"
         );
         assert_eq!(
-            find_by_prefix(&findings, "the clocks differ by").severity,
+            find_by_prefix(&findings, "the two hosts' clocks differ by").severity,
             Severity::Ok
         );
         assert_eq!(
