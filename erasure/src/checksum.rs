@@ -153,7 +153,7 @@ pub fn crc64_of_blocks(sums: &[u64], payload_bytes: usize) -> Option<u64> {
 /// A block does not match its checksum. Reading the same shard again rarely helps; reconstruct the
 /// data from other shards instead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("block {block} does not match its checksum")]
+#[error("block {block} of the shard does not match its checksum")]
 pub struct BadBlock {
     /// Zero-based index of the block in the payload.
     pub block: usize,

@@ -138,8 +138,8 @@ pub enum BenchError {
     },
     /// `reed-solomon-erasure`, against which all output is verified, cannot run on this processor.
     #[error(
-        "reed-solomon-erasure does not run on this processor, so there is no reference to compare \
-         with"
+        "cannot verify the encoders: the reference implementation, reed-solomon-erasure, does not \
+         run on this processor"
     )]
     NoReference,
 }

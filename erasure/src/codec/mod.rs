@@ -195,13 +195,13 @@ pub enum CodecError {
         index: usize,
     },
     /// A shard to rebuild is also among the present shards.
-    #[error("shard {index} is present and does not need to be rebuilt")]
+    #[error("cannot rebuild shard {index}: it is already present")]
     NotMissing {
         /// Index of the shard.
         index: usize,
     },
     /// The list of shards to rebuild contains the same index twice.
-    #[error("shard {index} was requested twice")]
+    #[error("shard {index} appears twice in the list of shards to rebuild")]
     AskedTwice {
         /// Index of the shard.
         index: usize,
