@@ -162,15 +162,15 @@ pub enum StartError {
     Fabric(#[from] SelectionError),
     /// No node offers the configured transport.
     #[error(
-        "fabric = {requested}: no node listens on this transport (the nodes offer: {registered}); use \
-         a transport that the nodes offer, or auto"
+        "fabric = {requested}: no node listens on this transport (the nodes offer: {registered}); \
+         set `fabric` to one of those, or to auto"
     )]
     TransportNotOffered {
         requested: Provider,
         /// The transports that the nodes offer, separated by commas.
         registered: String,
     },
-    #[error("failed to register memory for the fabric: {0}")]
+    #[error("failed to register memory for shard transfers: {0}")]
     Memory(#[from] tenfour_rdma::OpenError),
     #[error("failed to start the hashing threads: {0}")]
     HashingThreads(std::io::Error),
@@ -373,7 +373,8 @@ impl Gateway {
         if let Err(error) = lease.end().await {
             tracing::warn!(
                 %error,
-                "failed to end the gateway's lease during shutdown; the next gateway with this name will end it"
+                "failed to end the gateway's lease (its registration with the cluster) during \
+                 shutdown; the lease ends when a gateway with the same name starts"
             );
         }
         self.shared.nodes.stop().await;

@@ -63,8 +63,7 @@ impl Readiness {
                     tracing::warn!(
                         %group,
                         reason = reason.to_string(),
-                        "this gateway is not ready: a group of the metadata service is not \
-                         responding"
+                        "this gateway is not ready: a metadata group is not responding"
                     );
                 }
                 Err(NotReady::Metadata(group))
@@ -79,7 +78,7 @@ impl Readiness {
 enum ProbeError {
     #[error(transparent)]
     Metadata(#[from] MetadataError),
-    #[error("timed out waiting for the metadata group")]
+    #[error("timed out waiting for the metadata group to respond to the readiness probe")]
     Timeout,
 }
 

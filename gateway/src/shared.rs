@@ -128,14 +128,16 @@ impl Shared {
             tracing::error!(
                 name,
                 %lease,
-                "the cluster has ended this gateway's lease again. If another gateway runs under \
-                 the same name, the two make each other's writes fail: give each gateway a unique `name`"
+                "the cluster has ended this gateway's lease (its registration) again. If another \
+                 gateway runs under the same name, the two make each other's writes fail: give \
+                 each gateway a unique `name`"
             );
         } else {
             tracing::warn!(
                 name,
                 %lease,
-                "the cluster has ended this gateway's lease; acquiring a new one"
+                "the cluster has ended this gateway's lease (its registration); acquiring a new \
+                 one"
             );
         }
     }

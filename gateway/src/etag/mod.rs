@@ -105,7 +105,7 @@ pub(crate) type PendingHash = lanes::PendingHash<Chunk>;
 
 /// The hashing thread has exited, which indicates a bug.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("failed to compute the MD5: the hashing thread has exited")]
+#[error("failed to compute the MD5 for an object's ETag: the hashing thread has exited")]
 pub(crate) struct HashError;
 
 impl EtagFactory {

@@ -191,7 +191,8 @@ impl Fanout<'_> {
         let durable_count = self.durable_copies.iter().flatten().count();
         let total_shards = self.stripe.shape().total_shards();
         FanoutError::Unavailable(format!(
-            "only {durable_count} of {total_shards} shards are durable, and no other disk is responding"
+            "only {durable_count} of {total_shards} shards are durable, and no other disk that \
+             could store the rest is responding"
         ))
     }
 }

@@ -114,7 +114,8 @@ impl Gather {
             stripe = %stripe_id,
             index = %mismatched_index,
             suspect = ?suspect_shard,
-            "reconstructed shard does not match its digest; retrying with other shards"
+            "a reconstructed shard does not match its digest; retrying the reconstruction from \
+             other shards"
         );
         let suspect_shard = suspect_shard.ok_or_else(|| self.unavailable_error())?;
         self.fetched_blocks

@@ -254,8 +254,8 @@ async fn renew_while_current(
     }
     sleep(gateway.shared.replaced_read_timeout).await;
     tracing::info!(
-        "time limit reached for reading a replaced or deleted object; its data may be garbage collected although \
-         the read continues"
+        "a read of an overwritten or deleted object has exceeded its time limit; the read \
+         continues, but may fail if garbage collection removes the data"
     );
     drop(ticket);
 }

@@ -47,10 +47,10 @@ pub enum BackupError {
     #[error(transparent)]
     Rejected(#[from] ClusterRejection),
     /// A chunk could not be stored.
-    #[error("failed to store a backup chunk: {0}")]
+    #[error("failed to store a chunk of the metadata backup: {0}")]
     Store(String),
     /// A chunk could not be encrypted, which indicates a bug.
-    #[error("failed to encrypt a backup chunk: {0}")]
+    #[error("failed to encrypt a chunk of the metadata backup: {0}")]
     Encrypt(#[from] SealError),
 }
 

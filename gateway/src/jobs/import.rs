@@ -88,7 +88,7 @@ impl Gateway {
             tokio::select! {
                 result = import.run_job() => {
                     let Err(error) = result else { return };
-                    tracing::warn!(bucket = %import.bucket.name, %error, "the import is interrupted; will retry");
+                    tracing::warn!(bucket = %import.bucket.name, %error, "a bucket import was interrupted by an error; will retry");
                     sleep(RETRY_DELAY.scaled()).await;
                 }
                 () = self.wait_for_assignment(import.bucket.id, false) => {}

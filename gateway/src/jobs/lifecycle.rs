@@ -123,7 +123,7 @@ impl LifecycleScanner {
                     tracing::warn!(
                         %group,
                         %error,
-                        "lifecycle scan failed; expired objects will be removed later"
+                        "lifecycle scan failed; a later scan will remove the expired objects"
                     );
                 }
             }

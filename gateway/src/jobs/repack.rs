@@ -108,7 +108,7 @@ impl Gateway {
                         tracing::warn!(
                             %group,
                             %error,
-                            "failed to repack small objects; will retry"
+                            "failed to repack small objects into full stripes; will retry"
                         );
                     }
                 }
@@ -155,7 +155,8 @@ impl Gateway {
                 tracing::warn!(
                     %group,
                     moved = moved_count,
-                    "not repacking small objects while the disks are nearly full"
+                    "repacking of small objects into full stripes is paused while the disks are \
+                     nearly full"
                 );
                 return Ok(moved_count);
             }

@@ -128,7 +128,8 @@ impl Gateway {
                         .restripe_if_due(group, shape, next_pass_at, !backup_interval.is_zero())
                         .await;
                     if let Err(error) = result {
-                        tracing::warn!(%group, %error, "failed to restripe objects; will retry");
+                        tracing::warn!(%group, %error, "failed to rewrite objects in the cluster's current stripe shape \
+                             (restriping); will retry");
                     }
                 }
             }
@@ -164,7 +165,8 @@ impl Gateway {
                 skipped_sse_c_versions: customer_keyed,
                 ..
             } = progress;
-            tracing::info!(%group, %shape, restriped, failed, sse_c = customer_keyed, "finished a restriping pass over a metadata group");
+            tracing::info!(%group, %shape, restriped, failed, sse_c = customer_keyed, "finished a pass that rewrites a metadata group's objects in the current stripe \
+                 shape (restriping)");
             let day_divisor = if restriped + failed > 0 {
                 RETRY_DAY_DIVISOR
             } else {

@@ -45,7 +45,7 @@ pub(crate) enum NodeError {
     Busy,
     #[error("the node returned an error: {0}")]
     Rejected(#[from] ShardError),
-    #[error("the node failed to write the chunk to the client: {0}")]
+    #[error("the node failed to write object data directly to the client: {0}")]
     NotDelivered(DeliveryError),
 }
 

@@ -51,11 +51,17 @@ pub(super) enum AttemptError {
         "the process at this address is not the expected node, or belongs to a different cluster"
     )]
     WrongNode,
-    #[error("the node granted no staging slots")]
+    #[error("the node granted this gateway no buffers (staging slots) for shard writes")]
     NoSlots,
-    #[error("protocol error: the node's first message does not list its staging slots")]
+    #[error(
+        "protocol error: the node's first message does not list its buffers for shard writes \
+         (staging slots)"
+    )]
     UnexpectedMessage,
-    #[error("the node accepted the connection, but did not send its list of staging slots")]
+    #[error(
+        "the node accepted the connection, but did not send its list of buffers for shard writes \
+         (staging slots)"
+    )]
     SlotListNotReceived,
 }
 
@@ -336,7 +342,9 @@ impl EndpointSelector {
         if connected_at.elapsed() < MIN_HEALTHY_LIFETIME.scaled() {
             self.record_failure(
                 endpoint,
-                format!("disconnected right after connecting: {reason}"),
+                format!(
+                    "the connection to the node was lost right after it was established: {reason}"
+                ),
             );
         } else if !self
             .alternatives(endpoint, advertised_endpoints, domain)

@@ -63,7 +63,8 @@ async fn request_verification(nodes: &Nodes, node: NodeId, shards: HashSet<Shard
         tracing::warn!(
             %node,
             shards = intact_count,
-            "shards arrived damaged but are intact on the node's disk; check the network and the memory of both hosts"
+            "shards arrived damaged but are intact on the node's disk; check the network, and the \
+             memory of both the node's host and this gateway's host"
         );
     }
 }

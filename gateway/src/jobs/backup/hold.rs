@@ -107,7 +107,7 @@ pub(super) async fn acquire(gateway: &Gateway) -> Result<(), MetadataError> {
     match gateway.metadata().cluster_command(command).await? {
         Ok(ClusterSuccess::Lease(_)) => Ok(()),
         other => Err(MetadataError::Rejected(format!(
-            "failed to acquire a lease for the backup: {other:?}"
+            "failed to acquire a gateway lease for the metadata backup: {other:?}"
         ))),
     }
 }

@@ -257,8 +257,8 @@ impl SchedulerTask {
         if let Err(error) = result {
             tracing::warn!(
                 %error,
-                "failed to release deleted data that the newest metadata backup no longer needs; its space is not \
-                 reclaimed yet"
+                "failed to release deleted objects' data for garbage collection after a metadata \
+                 backup; the space is not reclaimed yet"
             );
         }
     }
@@ -278,15 +278,16 @@ impl SchedulerTask {
                 self.handled_disk_full_rejections = rejection_count;
                 if was_released {
                     tracing::warn!(
-                        "a disk is full; reclaiming deleted data that was retained for the last metadata backup"
+                        "a disk is full; reclaiming the space of deleted objects, whose data was \
+                         kept so that the last metadata backup could restore them"
                     );
                 }
             }
             Err(error) => {
                 tracing::warn!(
                     %error,
-                    "a disk is full, and the gateway failed to release the deleted data retained for the last metadata backup; its space is not \
-                     reclaimed yet"
+                    "a disk is full, but the gateway failed to release the deleted objects' data \
+                     that is kept for the last metadata backup; the space is not reclaimed yet"
                 );
             }
         }

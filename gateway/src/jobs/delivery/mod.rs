@@ -384,7 +384,8 @@ impl PageWorker<'_> {
                 tracing::warn!(
                     target = self.event_target,
                     %error,
-                    "dropping an event: the notification target repeatedly rejected it but accepts other events"
+                    "dropping an event: the notification target accepts other events, but has \
+                     repeatedly rejected this one"
                 );
             }
             delivered_out_of_order.insert(event_number);
