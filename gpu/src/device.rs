@@ -128,7 +128,7 @@ pub enum DeviceError {
 
 fn memory_error_message(stripes: usize, shard_bytes: usize, buffer_bytes: usize) -> String {
     if stripes == 0 {
-        format!("the copy needs {shard_bytes} bytes, but the buffer has {buffer_bytes}")
+        format!("the GPU memory copy needs {shard_bytes} bytes, but the buffer has {buffer_bytes}")
     } else if shard_bytes == 0 || !shard_bytes.is_multiple_of(SHARD_ALIGN_BYTES) {
         format!("the shard size {shard_bytes} is not a positive multiple of {SHARD_ALIGN_BYTES}")
     } else {

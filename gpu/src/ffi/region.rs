@@ -77,7 +77,8 @@ pub enum PointerError {
     Host(u64),
     /// The range extends beyond its allocation.
     #[error(
-        "{bytes} bytes were specified at {address:#x}, but only {room} bytes of GPU memory are allocated at that address"
+        "the range of {bytes} bytes at {address:#x} is too long: only {room} bytes of GPU memory \
+         are allocated at that address"
     )]
     TooLong {
         /// Start address of the range.
@@ -88,7 +89,7 @@ pub enum PointerError {
         room: u64,
     },
     /// A write was requested, but the memory is read-only.
-    #[error("the memory at {0:#x} is read-only")]
+    #[error("the GPU memory at {0:#x} is read-only")]
     ReadOnly(u64),
     /// There is no driver, or it failed.
     #[error(transparent)]
@@ -227,7 +228,8 @@ impl CudaRegion {
         let not_shared_error = |reason: &str| Err(NotShared(reason.to_owned()));
         if self.info.is_managed {
             return not_shared_error(
-                "managed memory cannot be shared, because it can migrate between device and host",
+                "CUDA managed memory cannot be shared, because it can migrate between device and \
+                 host",
             );
         }
         if !self
@@ -235,10 +237,12 @@ impl CudaRegion {
             .context
             .matches(self.info.context as sys::CUcontext)
         {
-            return not_shared_error("the memory does not belong to the device's primary context");
+            return not_shared_error(
+                "the GPU memory does not belong to the device's primary CUDA context",
+            );
         }
         if !self.address().is_multiple_of(VECTOR_BYTES) {
-            return not_shared_error("the memory is not aligned to 16 bytes");
+            return not_shared_error("the GPU memory is not aligned to 16 bytes");
         }
         let dma_buf_attribute = DeviceAttribute::CU_DEVICE_ATTRIBUTE_DMA_BUF_SUPPORTED;
         if catch_driver_panic(|| self.worker.context.attribute(dma_buf_attribute))? == 0 {
