@@ -63,7 +63,8 @@ fn set_deletion_time(
     let key = keyring.find(key_id)?;
     if (key.state, key.delete_at_s) != (KeyState::PendingDeletion, Some(DELETION_TIME_UNSET)) {
         return Err(KeyError::Rejected(format!(
-            "the deletion of the key {key_id} was not scheduled, because the key was changed concurrently"
+            "cannot schedule the deletion of the encryption key {key_id}: another command changed \
+             the key at the same time"
         )));
     }
     Ok(keyring.changes_to_store_key(&key.scheduled_for_deletion(delete_at_s)?))

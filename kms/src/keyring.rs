@@ -137,7 +137,7 @@ impl Keyring {
     pub fn find(&self, id: &str) -> Result<&KeyringKey, KeyError> {
         if self.unparsable_ids.contains(id) {
             let reason = format!(
-                "this release of tenfour cannot parse the stored document of the encryption key {id}"
+                "this release of tenfour cannot parse the stored record of the encryption key {id}"
             );
             return Err(KeyError::Unavailable(reason));
         }

@@ -20,7 +20,8 @@ const NAME_HASH_BYTES: usize = 6;
 pub enum MasterKeyError {
     /// The entry at this position (counted from 1) is not 64 hexadecimal digits.
     #[error(
-        "master key number {0} is not 64 hexadecimal digits; generate one with `openssl rand -hex 32`"
+        "entry {0} in the list of master keys is not 64 hexadecimal digits; generate one with \
+         `openssl rand -hex 32`"
     )]
     InvalidKey(usize),
     #[error("no master key was found; generate one with `openssl rand -hex 32`")]
