@@ -98,8 +98,9 @@ impl CatchUpTracker {
             if is_catching_up && !are_needed_entries_retained {
                 tracing::warn!(
                     replica,
-                    "a lagging replica needs more Raft log than is retained (at most 4 GiB, \
-                     and at most the free disk space); sending it another snapshot"
+                    "sending another snapshot to a lagging replica: the Raft log entries that it \
+                     needs are no longer retained (retention is limited to 4 GiB, and by free \
+                     disk space)"
                 );
             }
             is_catching_up && are_needed_entries_retained

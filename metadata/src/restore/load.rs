@@ -51,13 +51,15 @@ pub(super) fn load_tables(
                     read_increment(&mut *stream, &mut |changes| tables.commit(changes)).map(drop)
                 }
                 Some(_) => Err(TableError::Corrupt(format!(
-                    "incremental backup {backup_number} does not continue from the log index that the earlier backups restored"
+                    "incremental backup {backup_number} does not start at the Raft log index \
+                     where the earlier backups end"
                 ))),
             });
         result.map_err(to_error)?;
         if applied_index().map_err(to_error)? != snapshot.applied {
             let reason = format!(
-                "restoring backup {backup_number} did not reach the log index recorded in its catalogue"
+                "backup {backup_number} is inconsistent: the restored metadata does not reach the \
+                 Raft log index recorded in the backup's catalogue"
             );
             return Err(to_error(TableError::Corrupt(reason)));
         }

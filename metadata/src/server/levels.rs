@@ -219,8 +219,8 @@ fn upgrade_blockers(
     let max_supported = Level::process_max();
     let describe_blocker = |name: String, max_level: Option<Level>| match max_level {
         Some(level) if level >= max_supported => None,
-        Some(level) => Some(format!("{name} supports only level {level}")),
-        None => Some(format!("{name} has not reported its level")),
+        Some(level) => Some(format!("{name} supports only feature level {level}")),
+        None => Some(format!("{name} has not reported its feature level")),
     };
     let replica_blockers = levels_by_replica.iter().filter_map(|(id, max_level)| {
         describe_blocker(format!("metadata replica {id}"), *max_level)
@@ -266,8 +266,11 @@ mod tests {
         let node_levels = BTreeMap::from([(NodeId(1), old_level)]);
         let blockers = upgrade_blockers(&map, &node_levels, &replicas, 2);
         assert_eq!(blockers.len(), 5, "{blockers:?}");
-        assert_eq!(blockers[0], "metadata replica 2 supports only level 1");
-        assert_eq!(blockers[3], "node 2 has not reported its level");
+        assert_eq!(
+            blockers[0],
+            "metadata replica 2 supports only feature level 1"
+        );
+        assert_eq!(blockers[3], "node 2 has not reported its feature level");
         let node_levels = BTreeMap::from([(NodeId(1), new_level), (NodeId(2), new_level)]);
         assert!(
             upgrade_blockers(

@@ -254,7 +254,7 @@ pub(super) fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, TableError> {
 
 #[allow(clippy::needless_pass_by_value)] // `map_err` needs this signature.
 fn encode_error(error: postcard::Error) -> TableError {
-    TableError::Corrupt(format!("failed to encode a row: {error}"))
+    TableError::Corrupt(format!("failed to encode a metadata row: {error}"))
 }
 
 pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, TableError> {
@@ -279,7 +279,7 @@ pub(super) fn decode_leading_fields<T: DeserializeOwned>(bytes: &[u8]) -> Result
 
 fn decode_error<T>() -> TableError {
     TableError::Corrupt(format!(
-        "failed to decode a row as {}",
+        "failed to decode a metadata row as {}",
         std::any::type_name::<T>()
     ))
 }

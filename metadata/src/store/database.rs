@@ -80,7 +80,8 @@ impl Database {
             Ok(Err(error)) => return Err(corruption_error(error.to_string())),
             Err(_) => {
                 return Err(corruption_error(
-                    "sled panicked while opening the database".to_owned(),
+                    "the storage engine (sled) panicked while opening the metadata database"
+                        .to_owned(),
                 ));
             }
         };
@@ -120,9 +121,8 @@ impl Database {
     /// Fails if the database directory has been removed.
     pub(crate) fn check_dir_exists(&self) -> Result<(), StoreError> {
         match self.file.metadata() {
-            Ok(metadata) if metadata.nlink() == 0 => {
-                Err(self.io_error(&"the database file or its directory was removed while in use"))
-            }
+            Ok(metadata) if metadata.nlink() == 0 => Err(self
+                .io_error(&"the metadata database file or its directory was removed while in use")),
             Ok(_) => Ok(()),
             Err(error) => Err(self.io_error(&error)),
         }
@@ -159,7 +159,8 @@ impl Database {
             Ok(mut files) => match files.next() {
                 None => Ok(()),
                 Some(_) => Err(self.corruption_error(format!(
-                    "{} is not empty: sled stored a large value in a separate file, which is never synced",
+                    "{} is not empty: the storage engine (sled) stored a large value there, and \
+                     such values are not crash-safe because they are never synced",
                     blob_dir.display()
                 ))),
             },
@@ -488,7 +489,9 @@ impl Database {
 
     fn parse_entry_key(&self, key: &[u8]) -> Result<(u16, u64, u16), StoreError> {
         let bytes: [u8; ENTRY_KEY_BYTES] = key.try_into().map_err(|_| {
-            self.corruption_error("a log entry's key has an invalid length".to_owned())
+            self.corruption_error(
+                "the database key of a Raft log entry has an invalid length".to_owned(),
+            )
         })?;
         let [
             group_high,
@@ -506,13 +509,15 @@ impl Database {
 
     fn verify_checksum<'a>(&self, key: &[u8], value: &'a [u8]) -> Result<&'a [u8], StoreError> {
         let (crc, payload) = value.split_first_chunk::<CRC_BYTES>().ok_or_else(|| {
-            self.corruption_error("a stored value is too short to hold its checksum".to_owned())
+            self.corruption_error(
+                "a value in the Raft log store is too short to hold its checksum".to_owned(),
+            )
         })?;
         if *crc == checksum(key, payload) {
             Ok(payload)
         } else {
             Err(self.corruption_error(format!(
-                "checksum mismatch in a stored value (key {key:02x?})"
+                "checksum mismatch in a value in the Raft log store (key {key:02x?})"
             )))
         }
     }

@@ -22,7 +22,8 @@ pub(super) fn read_current(dir: &Path) -> Result<Option<u64>, TableError> {
     match fs::read_to_string(dir.join(CURRENT_FILE)) {
         Ok(text) => text.trim().parse().map(Some).map_err(|_| {
             TableError::Corrupt(format!(
-                "the file {CURRENT_FILE} holds {text:?}, which is not a generation number"
+                "the file {CURRENT_FILE} holds {text:?}, but must hold the generation number of \
+                 the current metadata tables"
             ))
         }),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),

@@ -62,7 +62,8 @@ impl SledStore {
             Some(&[number @ 0..=1]) => number,
             Some(_) => {
                 return Err(TableError::Corrupt(format!(
-                    "the id of the active sled tree of table {name} is invalid"
+                    "metadata table {name} is corrupt: the stored id of its active sled tree is \
+                     invalid"
                 )));
             }
         };
@@ -227,7 +228,7 @@ fn load_tree(tree: &sled::Tree) -> Result<MemoryTable, TableError> {
         let (key, chunk) = row.map_err(store_error)?;
         let corruption_error = || {
             TableError::Corrupt(format!(
-                "group 0's sled tree has a malformed row (key length {} bytes)",
+                "the tables of metadata group 0 have a malformed row (key length {} bytes)",
                 key.len()
             ))
         };
@@ -256,7 +257,8 @@ fn load_tree(tree: &sled::Tree) -> Result<MemoryTable, TableError> {
         let row_key = (space, key);
         if !has_contiguous_chunks || chunk_counts.get(&row_key) != Some(&chunks.len()) {
             return Err(TableError::Corrupt(format!(
-                "a row in key space {} is missing some of its chunks",
+                "a large metadata row in key space {} is incomplete: some of its chunks are \
+                 missing",
                 space.name()
             )));
         }

@@ -43,7 +43,7 @@ pub enum SealError {
     UnknownFormat,
     #[error("failed to decrypt the backup: it was made with another cluster key, or it is damaged")]
     AuthenticationFailed,
-    #[error("the backup chunk is larger than a stripe")]
+    #[error("the metadata backup chunk is larger than a stripe")]
     TooLong,
 }
 

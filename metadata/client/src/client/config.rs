@@ -167,7 +167,8 @@ impl Metadata {
         }
         tracing::warn!(
             %version,
-            "failed to apply the bucket and user changes to the cached config; reloading it in full"
+            "failed to apply an incremental update to the cached buckets and users; reloading \
+             them in full"
         );
         self.cluster_query(ClusterQuery::ConfigSince {
             known_version: version,

@@ -284,7 +284,10 @@ enum FreezeError {
     Link(#[from] LinkError),
     #[error(transparent)]
     Metadata(#[from] MetadataError),
-    #[error("the replica is not the leader of metadata group {0}, which may have no leader")]
+    #[error(
+        "cannot take a backup snapshot: the replica is not the leader of metadata group {0}, and \
+         the group may have no leader"
+    )]
     NotLeader(MetaGroupId),
     #[error("{0}")]
     Rejected(String),

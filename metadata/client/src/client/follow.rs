@@ -132,8 +132,8 @@ impl Metadata {
                         tracing::warn!(
                             ?error,
                             epoch = %cached_map.epoch,
-                            "failed to apply the changes to the cached cluster map; reloading it \
-                             in full"
+                            "failed to apply an incremental update to the cached cluster map; \
+                             reloading it in full"
                         );
                         self.fetch_full_map(Epoch::default()).await
                     }

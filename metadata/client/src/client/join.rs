@@ -96,13 +96,19 @@ async fn send_join_request(
         () = outbox.run() => None,
         response = frames.next() => response.map_err(io_error)?,
     };
-    let response =
-        response.ok_or_else(|| unreachable_error("connection closed by the replica".to_owned()))?;
+    let response = response.ok_or_else(|| {
+        unreachable_error(
+            "the metadata replica closed the connection during the join request".to_owned(),
+        )
+    })?;
     match response.kind {
         Kind::Success => {
-            let payload = response
-                .decode()
-                .ok_or_else(|| unreachable_error("failed to decode the response".to_owned()))?;
+            let payload = response.decode().ok_or_else(|| {
+                unreachable_error(
+                    "failed to decode the metadata replica's response to the join request"
+                        .to_owned(),
+                )
+            })?;
             Ok(JoinResponse {
                 payload,
                 local_address,

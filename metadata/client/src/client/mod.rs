@@ -103,8 +103,9 @@ pub enum MetadataError {
     Rejected(String),
     /// Some process in the cluster does not support the request yet. The request had no effect.
     #[error(
-        "this requires level {required}, but the cluster is at level {current} until its upgrade \
-         completes: run `tenfour admin level` to see what it is waiting for"
+        "this operation requires feature level {required}, but the cluster is at level {current} \
+         until its upgrade completes: run `tenfour admin level` to see which processes still need \
+         upgrading"
     )]
     FeatureLevelTooLow {
         /// The feature level that the request requires.

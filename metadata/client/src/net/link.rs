@@ -259,8 +259,8 @@ impl Link {
                 incarnation: expected_incarnation,
                 ..
             } if expected_incarnation != incarnation => Err(wrong_peer_error(format!(
-                "replica {id} lost its store and created a new one; it must not rejoin under its \
-                 old id"
+                "metadata replica {id} lost its data and restarted empty; it must not rejoin \
+                 under its old id"
             ))),
             _ => Ok(Connection::start(
                 stream,

@@ -63,7 +63,7 @@ enum TransferError {
     #[error("failed to read the tables or log for a lagging replica: {0}")]
     Read(#[from] io::Error),
     /// The peer follows a newer leader.
-    #[error("this replica was replaced by a newer leader (vote {0})")]
+    #[error("this replica is no longer the leader: its peer follows a newer leader (vote {0})")]
     HigherVote(Vote),
 }
 
@@ -223,7 +223,7 @@ impl Client {
                 peer = self.peer_id,
                 entries = entry_count,
                 ?elapsed,
-                "a lagging replica caught up from the log"
+                "a lagging metadata replica has caught up by replaying the Raft log"
             );
         }
         self.send_committed_entries(connection, vote, Some(last_log_id), Vec::new())

@@ -101,7 +101,7 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
         for command in commands {
             tracing::info!(
                 ?command,
-                "the failure detector is proposing a cluster state change"
+                "the failure detector is proposing to change the state of a node or disk"
             );
             let Ok(envelope) = postcard::to_stdvec(&ClusterEnvelope { id: None, command }) else {
                 continue;

@@ -91,11 +91,13 @@ async fn commit_pending_fences(
         match metadata.commit(group, envelope).await {
             Ok(Ok(_)) => last_committed_fence = Some(fence_number),
             Ok(Err(rejection)) => {
-                tracing::error!(%group, number = fence_number, error = %rejection, "a metadata group rejected a cluster configuration change (fence)");
+                tracing::error!(%group, number = fence_number, error = %rejection, "a metadata group rejected a change to the cluster map, leases, buckets or \
+                     users that was forwarded from group 0");
                 break;
             }
             Err(error) => {
-                tracing::warn!(%group, number = fence_number, %error, "failed to commit a cluster configuration change (fence) to a metadata group; will retry");
+                tracing::warn!(%group, number = fence_number, %error, "failed to forward a change to the cluster map, leases, buckets or users from \
+                     group 0 to another metadata group; will retry");
                 break;
             }
         }

@@ -103,9 +103,9 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
         {
             tracing::warn!(
                 ahead_s = clock_skew.as_secs(),
-                "the clocks of most nodes are ahead of the cluster time, which is catching up at \
-                 twice real time. Check the clocks; if they are correct, restart all metadata \
-                 replicas at the same time to adopt their time immediately"
+                "the metadata service's clock (cluster time) is behind most nodes' clocks, and is \
+                 running at double speed to catch up. If the nodes' clocks are correct, restart \
+                 all metadata replicas together to correct the cluster time at once"
             );
         }
         let command = ClusterCommand::SetTime {

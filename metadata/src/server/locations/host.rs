@@ -96,7 +96,8 @@ async fn remove_departed_groups(core: &Arc<ReplicaCore>, factory: &Arc<GroupFact
         while let Some(join_result) = removal_tasks.try_join_next() {
             if let Err(error) = join_result {
                 core.report_fatal_error(format!(
-                    "failed to remove a metadata group that has moved away: {error}"
+                    "failed to remove the local data of a metadata group that has moved to \
+                     another replica: {error}"
                 ));
             }
         }
@@ -212,7 +213,7 @@ async fn remove_group(
     };
     match removal_result {
         Ok(()) => {
-            tracing::info!(group = %group_id, "removed a metadata group that moved off this replica");
+            tracing::info!(group = %group_id, "removed the local data of a metadata group that has moved to another replica");
             core.groups.mark_cleaned_up(group_id.0);
         }
         Err(error) => core.report_fatal_error(format!(

@@ -68,7 +68,7 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
             tracing::warn!(
                 reason,
                 suppressed = suppressed_count,
-                "failed to update metadata group locations; will retry"
+                "failed to update the assignment of metadata groups to replicas; will retry"
             );
         }
     }
@@ -175,7 +175,8 @@ async fn execute_step(
 fn address_of(core: &ReplicaCore, replica_id: u64) -> Result<HostPort, MetadataError> {
     let unknown_replica_error = || {
         MetadataError::Rejected(format!(
-            "replica {replica_id} is not a member of metadata group 0: add it first"
+            "replica {replica_id} is not a member of metadata group 0: add it with `tenfour admin \
+             replica add` first"
         ))
     };
     core.member(replica_id)

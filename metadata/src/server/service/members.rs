@@ -445,7 +445,8 @@ enum MemberError {
     #[error(transparent)]
     Link(#[from] LinkError),
     #[error(
-        "replica id {0} already belongs to a member with a different store incarnation: use a new id"
+        "replica id {0} is already used by a cluster member that was created with a different \
+         data directory: use a new id"
     )]
     IdInUse(u64),
     #[error(
@@ -454,8 +455,8 @@ enum MemberError {
     )]
     NotMemberOfGroupZero { id: u64, reporter_id: u64 },
     #[error(
-        "replica {0} is not a member, and no member has its address: add it with `tenfour admin \
-         replica`"
+        "metadata replica {0} is not a cluster member, and no member has its address: add it with \
+         `tenfour admin replica`"
     )]
     UnknownAddress(u64),
     #[error(

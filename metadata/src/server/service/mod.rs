@@ -167,7 +167,8 @@ fn connection_role(core: &ReplicaCore, peer_hello: &Hello) -> Role {
         {
             tracing::warn!(
                 id,
-                "treating a metadata replica as a client instead of a Raft peer: it lost its store and restarted with its old id"
+                "a metadata replica lost its data and restarted with its old id; treating it as a \
+                 client instead of a Raft peer"
             );
             Role::Client
         }

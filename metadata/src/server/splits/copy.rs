@@ -45,8 +45,8 @@ pub(super) enum CopyError {
     /// The copy cannot be brought to the split entry. This replica must make a new copy, or fetch
     /// the child group from another replica.
     #[error(
-        "cannot advance this replica's copy of the metadata group to the split point: log entries \
-         are missing"
+        "cannot bring the copy made for a metadata group split up to date: the Raft log entries \
+         up to the split are missing"
     )]
     LogGap,
     #[error("the thread that copies the metadata group for a split panicked")]

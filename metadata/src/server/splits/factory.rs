@@ -27,7 +27,7 @@ pub(in crate::server) enum GroupFactoryError {
     Log(#[from] Box<StorageError<u64>>),
     #[error(transparent)]
     Task(#[from] JoinError),
-    #[error("the group's tables have no applied log entry")]
+    #[error("no Raft log entry has been applied to the metadata group's tables yet")]
     NothingApplied,
 }
 

@@ -56,7 +56,7 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>, factory: Arc<GroupFac
             tracing::warn!(
                 reason,
                 suppressed = suppressed_count,
-                "failed to advance the split of a metadata group; will retry"
+                "failed to run the next step of a metadata group split; will retry"
             );
         }
         tokio::time::sleep(RETRY_INTERVAL.scaled()).await;
@@ -187,8 +187,8 @@ impl SplitWorker {
                 self.copy = None;
                 tracing::warn!(
                     %child,
-                    "this replica has no local copy for a new metadata group; fetching it from \
-                     the other replicas"
+                    "this replica has no data for the metadata group created by a split; fetching \
+                     the data from the other replicas"
                 );
                 self.factory.start_empty(child).await?
             }

@@ -46,7 +46,7 @@ pub(in crate::server) async fn write_when_bootstrapped(
         write_markers(&config.bootstrap_markers, config.cluster);
     });
     if let Err(error) = write_task.await {
-        tracing::error!(%error, "failed to write the bootstrap markers");
+        tracing::error!(%error, "failed to write the marker files that record that the cluster was bootstrapped");
     }
 }
 
@@ -73,9 +73,9 @@ fn write_markers(paths: &[PathBuf], cluster_id: ClusterId) {
     if written_count == 0 && !paths.is_empty() {
         tracing::warn!(
             ?paths,
-            "failed to write any bootstrap marker: make sure that no replica is configured with \
-             `bootstrap = true`, or an empty cluster will be created if all replicas lose their \
-             stores"
+            "failed to write any bootstrap marker (a file that prevents a second bootstrap). \
+             Remove `bootstrap = true` from every replica; otherwise an empty cluster is created \
+             if all replicas lose their data"
         );
     }
 }

@@ -82,7 +82,7 @@ pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
                 reason,
                 missing = reason_to_keep_running,
                 suppressed = suppressed_count,
-                "this replica's tables are damaged: some objects cannot be read. \
+                "this replica's metadata tables are damaged: some objects cannot be read. \
                  {DAMAGED_TABLES_HELP}"
             );
         }
@@ -155,7 +155,7 @@ async fn install_export(
     let group = export.group;
     tracing::warn!(
         %group,
-        "replacing this replica's damaged tables with a copy from another replica"
+        "replacing this replica's damaged metadata tables with a copy from another replica"
     );
     let (chunk_sender, chunk_receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
     let group_tables_dir = tables_dir(&config.dir, group.0);

@@ -93,7 +93,7 @@ async fn start_with_table_repair(
                         %group,
                         reason,
                         %error,
-                        "failed to replace the replica's damaged tables"
+                        "failed to replace the replica's damaged metadata tables"
                     );
                     tolerated_damaged_groups.insert(group);
                 }

@@ -104,7 +104,8 @@ pub(in crate::server) fn adopt_stored_id(config: &mut MetadataServerConfig) -> b
     {
         tracing::warn!(
             %error,
-            "failed to record the configured replica id in the data directory; so that the replica can restart, keep `replace_lost` set"
+            "failed to record the configured replica id in the data directory; keep \
+             `replace_lost` set, or the replica will not be able to restart"
         );
     }
     set_replica_id(config, stored_id);
@@ -260,7 +261,8 @@ pub(in crate::server) async fn rejoin_groups(core: Arc<ReplicaCore>) {
                 tracing::warn!(
                     %group,
                     reason,
-                    "this replica has not been readmitted to the metadata group yet; will retry"
+                    "this replica is rejoining the cluster, but a metadata group has not accepted \
+                     it yet; will retry"
                 );
                 last_logged_reason = reason;
             }

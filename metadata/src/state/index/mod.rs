@@ -94,7 +94,7 @@ pub fn init_object_group_tables(
         Ok(())
     } else {
         Err(TableError::Corrupt(format!(
-            "the tables belong to metadata group {}, not to {group}",
+            "the stored metadata tables belong to metadata group {}, not to {group}",
             head.group
         )))
     }

@@ -442,7 +442,7 @@ pub(super) fn part_row(
     row.filter(|row| row.version == part_ref.version)
         .ok_or_else(|| {
             TableError::Corrupt(format!(
-                "the row of part {} of upload {upload} is missing",
+                "the metadata record of part {} of multipart upload {upload} is missing",
                 part_ref.number
             ))
         })
@@ -532,7 +532,9 @@ impl SegmentCollector<'_> {
         }
         let row: Option<StripeRow> = rows::get(self.table, Space::Stripes, &stripe_id.to_bytes())?;
         let row = row.ok_or_else(|| {
-            TableError::Corrupt(format!("the row of stripe {stripe_id} is missing"))
+            TableError::Corrupt(format!(
+                "the metadata record of stripe {stripe_id} is missing"
+            ))
         })?;
         Ok(Arc::clone(self.cached_stripe_row.insert(Arc::new(row))))
     }

@@ -20,7 +20,10 @@ pub enum ClusterRejection {
     NoSuchBucket,
     /// The deletion attempt that the command refers to is over: the bucket was reopened, or a later
     /// attempt has started.
-    #[error("this attempt to delete the bucket was cancelled or superseded")]
+    #[error(
+        "the bucket deletion was cancelled, or a later attempt to delete the bucket has replaced \
+         it"
+    )]
     DeletionAttemptSuperseded,
     #[error("the bucket is not empty")]
     BucketNotEmpty,
@@ -43,8 +46,8 @@ pub enum ClusterRejection {
     #[error("no disks are registered in the cluster")]
     NoDisks,
     #[error(
-        "the command is not valid in the cluster's bootstrap state: it was already bootstrapped, \
-         or has not been bootstrapped yet"
+        "the command does not apply: either it bootstraps a cluster that is already bootstrapped, \
+         or it needs a bootstrap that has not happened yet"
     )]
     WrongBootstrapState,
     /// The number of placement groups or metadata groups is zero or too large.
@@ -52,9 +55,9 @@ pub enum ClusterRejection {
     InvalidGroupCount,
     #[error("an access key must be 1 to {} bytes long", ACCESS_KEY_BYTES_MAX)]
     InvalidAccessKeyLength,
-    #[error("another backup of the metadata has just been started")]
+    #[error("cannot start a metadata backup: another one has just been started")]
     BackupAlreadyStarted,
-    #[error("a newer backup of the metadata finished first")]
+    #[error("this metadata backup is obsolete: a newer one finished first")]
     BackupSuperseded,
     #[error("node {number} is marked out; run `tenfour admin node return {number}` to bring it back", number = .0.0)]
     NodeIsOut(NodeId),
@@ -67,7 +70,8 @@ pub enum ClusterRejection {
     #[error("node {} is in service; drain it first", .0.0)]
     NotDrained(NodeId),
     /// Removing the node would lose shards.
-    #[error("node {} is still needed by {slots} placement group slots", .node.0)]
+    #[error("node {} cannot be removed yet: {slots} placement group slots are still assigned to its \
+         disks", .node.0)]
     NodeStillNeeded { node: NodeId, slots: u32 },
     #[error(
         "a node or disk with this id was removed from the cluster, and ids are never reused; use \
@@ -86,7 +90,9 @@ pub enum ClusterRejection {
     SettingTooLong,
     #[error("users, groups, roles or policies were changed concurrently; try again")]
     IdentitiesChanged,
-    #[error("the bucket's quota was changed or redistributed concurrently")]
+    #[error(
+        "the bucket's quota, or its division among the metadata groups, was changed concurrently"
+    )]
     QuotaChanged,
     #[error("metadata group {number} is being split; wait until `tenfour status` shows that the split \
          has finished", number = .0.0)]
@@ -126,7 +132,7 @@ pub enum ClusterRejection {
     #[error("a user, group, role or policy is limited to {} KiB, including whitespace", super::IAM_DOCUMENT_BYTES_MAX >> 10)]
     IdentityTooLarge,
     #[error(
-        "the number of node losses that stripes must survive has to be between 1 and {}",
+        "the node failure tolerance of stripes must be between 1 and {}",
         tenfour_placement::NODE_LOSSES_MAX
     )]
     InvalidNodeLosses,

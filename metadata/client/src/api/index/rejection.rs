@@ -26,14 +26,20 @@ pub enum IndexRejection {
     PartTooSmall(u32),
     /// The shards were written under a cluster map so old that their locations can no longer be
     /// determined. The caller must write the shards again.
-    #[error("cannot commit shards that were written under a cluster map older than epoch {oldest}")]
+    #[error(
+        "cannot commit the write: its shards were placed using an outdated cluster map (older \
+         than epoch {oldest}), and must be written again"
+    )]
     StaleEpoch {
         /// The oldest accepted epoch.
         oldest: Epoch,
     },
     /// Buckets or users changed since the command was authorized. The caller must refresh the
     /// config, authorize the request again, and resend the command under a new id.
-    #[error("the command was authorized with an outdated version of buckets and users")]
+    #[error(
+        "the bucket or user configuration changed after the request was authorized; it must be \
+         authorized again"
+    )]
     StaleConfig {
         /// The group's config version.
         current: ConfigVersion,
@@ -48,8 +54,8 @@ pub enum IndexRejection {
     /// The command's sequence number is below its lease's watermark, the number below which the
     /// gateway has reported all commands as finished. The stored reply was therefore discarded.
     #[error(
-        "the result of the retried command is no longer stored: its gateway had already reported \
-         the command as finished"
+        "cannot return the result of a retried metadata command: the result was discarded when \
+         the gateway reported the command as finished"
     )]
     BelowWatermark,
     /// The key does not belong to this group, or the command contradicts itself.
@@ -69,6 +75,6 @@ pub enum IndexRejection {
     QuotaExceeded(Usage),
     /// The key moved to another group in a split. The caller must refresh the config, and send the
     /// same command to that group.
-    #[error("the key has moved to another metadata group in a split")]
+    #[error("the object key now belongs to another metadata group, because its group was split")]
     KeyMoved,
 }
