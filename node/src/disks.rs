@@ -183,7 +183,7 @@ impl DiskOpener {
             biased;
             () = self.opener_state.wait_until_no_disk_is_opening() => self.opener_state.take_startup_error().map_or(Ok(()), Err),
             () = straggler_timeout => {
-                tracing::warn!(disks = ?self.opening_disks(), "some disks are slow to open; serving the others meanwhile");
+                tracing::warn!(disks = ?self.opening_disks(), "some disks are slow to open; the node serves its other disks in the meantime");
                 Ok(())
             }
             () = sleep(first_disk_timeout) => {
@@ -293,7 +293,7 @@ impl OpenerState {
             tracing::info!(
                 target_id = %disk_config.id,
                 directory = %disk_config.dir.display(),
-                "a missing disk has appeared"
+                "a disk that was missing is now available"
             );
         }
     }

@@ -95,7 +95,7 @@ pub enum RecoveryError {
     #[error(transparent)]
     Seal(#[from] SealError),
     /// The shards contradict each other, because of a bug or tampering.
-    #[error("the stripe's shards are inconsistent with each other")]
+    #[error("the shards of a metadata backup's stripe are inconsistent with each other")]
     InconsistentShards,
 }
 
@@ -113,13 +113,16 @@ pub struct FoundBackup {
 #[derive(Debug, Error)]
 pub enum IncompleteBackup {
     /// The backup was interrupted, or is being removed.
-    #[error("the backup was never finished, or has been partly removed")]
+    #[error("the metadata backup was never finished, or has been partly removed")]
     Unfinished,
     /// The backup's catalogue cannot be read.
-    #[error("failed to read the backup's catalogue: {0}")]
+    #[error("failed to read the metadata backup's catalogue (its list of chunks): {0}")]
     Catalogue(#[from] RecoveryError),
     /// Some chunks have too few shards on the available disks.
-    #[error("{chunks} of the backup's chunks have too few shards on the available disks")]
+    #[error(
+        "{chunks} of the backup's chunks cannot be reconstructed: too few of their shards are on \
+         the available disks"
+    )]
     Missing { chunks: usize },
 }
 

@@ -35,9 +35,9 @@ pub(crate) enum FetchError {
     ConnectionLost,
     #[error("the node returned an error: {0}")]
     Rejected(#[from] ShardError),
-    #[error("the received data is not the requested shard")]
+    #[error("the node sent data that is not the requested shard")]
     WrongShard,
-    #[error("timed out waiting for registered memory")]
+    #[error("timed out waiting for a free buffer for the shard transfer")]
     MemoryTimeout,
 }
 

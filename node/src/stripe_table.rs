@@ -15,7 +15,7 @@ const CHEAP_QUERY_PLACEMENT_GROUPS_MAX: usize = 256;
 /// Failure to fetch stripe rows.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RowFetchError {
-    #[error("failed to fetch stripe rows from the metadata service: {0}")]
+    #[error("failed to fetch stripe metadata from the metadata service: {0}")]
     Metadata(#[from] MetadataError),
     #[error("unexpected response type from the metadata service")]
     UnexpectedResponse,

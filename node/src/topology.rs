@@ -92,7 +92,7 @@ async fn write_topology(store: Arc<DiskStore<Buffer>>, topology: Arc<Topology>) 
         tracing::warn!(
             target_id = %store.id(),
             %error,
-            "failed to store the cluster topology on a disk; will retry"
+            "failed to save a copy of the cluster topology on a disk; will retry"
         );
         sleep(RETRY_DELAY.scaled()).await;
     }

@@ -152,9 +152,9 @@ impl DiskSweep<'_> {
         let (target_id, mark) = (self.store.id(), format!("{:032x}", state_mark.mark));
         tracing::error!(
             %target_id, mark,
-            "garbage collection is suspended: the metadata service lost its state or was rolled back, and may \
-             not know which shards are needed. If the current metadata is correct, run `tenfour \
-             admin collect resume`"
+            "garbage collection is suspended: the metadata service lost its state or was rolled \
+             back, so shards that are still needed could be mistaken for garbage. If the current \
+             metadata is correct, run `tenfour admin collect resume`"
         );
         None
     }

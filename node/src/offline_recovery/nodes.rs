@@ -275,7 +275,8 @@ impl RemoteNode {
                 {
                     tracing::error!(
                         node = self.name,
-                        "a node stopped responding during recovery; skipping its disks"
+                        "a node stopped responding while metadata backups were being read from \
+                         it; skipping its disks"
                     );
                 }
                 return response;

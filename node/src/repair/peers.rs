@@ -90,7 +90,7 @@ impl PeerConnections {
                         %node,
                         %endpoint,
                         reason = error.to_string(),
-                        "repair failed to connect to a node"
+                        "failed to connect to another node for shard repair"
                     );
                 }
             }

@@ -119,7 +119,7 @@ impl<'a> RepairRound<'a> {
         result?;
         if scheduler.must_restart {
             tracing::info!(
-                "restarting the repair round: a newer cluster map shows more lost shards"
+                "restarting shard repair on this node: a newer cluster map shows more lost shards"
             );
             return Ok(RoundOutcome::Retry);
         }

@@ -88,7 +88,8 @@ pub(super) async fn spread_shards(worker: &RepairWorker) -> Result<usize, RoundE
     }
     tracing::info!(
         stripes = jobs.len(),
-        "spreading shards over more nodes, because their assigned disks are full"
+        "moving shards to separate nodes to restore fault tolerance, because their assigned disks \
+         are full"
     );
     let mut scheduler = RoundScheduler::new(worker, &status.map)?;
     let mut spread_shard_count = 0;

@@ -229,7 +229,10 @@ async fn serve_peer(
     } else {
         0
     }) else {
-        tracing::warn!("rejected a peer's connection: this node has no free staging memory");
+        tracing::warn!(
+            "rejected a peer's connection: this node has no free memory for incoming shards (the \
+             `staging` option)"
+        );
         return incoming.reject().await;
     };
     let connection = match incoming.accept(hello.to_bytes()).await {
@@ -249,7 +252,7 @@ async fn serve_peer(
                 .await;
         }
         Err(error) => {
-            tracing::warn!(%error, "failed to allocate staging slots for a peer");
+            tracing::warn!(%error, "failed to allocate buffers for a peer's shard writes (staging slots)");
             connection.close().await;
         }
     }

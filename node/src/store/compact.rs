@@ -326,7 +326,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             tracing::warn!(
                 segment = header.number,
                 %error,
-                "failed to read a record for compaction"
+                "failed to read a shard record while compacting a segment file"
             );
         }
         match read_result.map(|()| VerifiedRecord::verify(record_buffer, record_len)) {

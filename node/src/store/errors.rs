@@ -11,8 +11,8 @@ pub enum OpenError {
     /// The disk is in the cluster map, but its directory has no superblock: the disk was wiped or
     /// is not mounted.
     #[error(
-        "the directory has no superblock, although the cluster knows this disk: check that it is \
-         mounted. If the disk was wiped, add it again with a new target id"
+        "the directory has no superblock, although this disk is registered with the cluster: \
+         check that the disk is mounted. If the disk was wiped, add it again with a new target id"
     )]
     Missing,
     /// Creation failed because the directory is already initialised as a disk.

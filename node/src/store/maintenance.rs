@@ -503,7 +503,7 @@ impl<D: Disk> Maintenance<D> {
     fn mark_full(&self, is_completely_full: bool) {
         let mut state = self.shared.space.lock();
         if !state.is_full {
-            tracing::warn!(target_id = %self.shared.health.disk_id, "the disk is full: no space for another segment");
+            tracing::warn!(target_id = %self.shared.health.disk_id, "the disk is full: no space for another segment file");
         }
         state.is_full = true;
         state.is_completely_full |= is_completely_full;
@@ -518,8 +518,8 @@ impl<D: Disk> Maintenance<D> {
             tracing::warn!(
                 target_id = %self.shared.health.disk_id,
                 %error,
-                "failed to open the segment generation journal; the next start will read all \
-                 segment headers"
+                "failed to open the disk's journal of reused segments; the next start will be \
+                 slower, because it must read all segment headers"
             );
         }
         let is_written = has_space && self.try_write_index(&frozen_rows);

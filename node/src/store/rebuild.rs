@@ -55,13 +55,14 @@ impl RebuildLimiter {
                 Ok(())
             }
             Err(error) if is_transient(&error) => {
-                tracing::warn!(%target_id, %error, "failed to start the index rebuild; will retry");
+                tracing::warn!(%target_id, %error, "failed to start rebuilding the disk's shard index; will retry");
                 self.start_times.pop();
                 self.retry_at = Some(Instant::now() + RETRY_INTERVAL);
                 Ok(())
             }
             Err(OpenError::Index(error)) => {
-                tracing::warn!(%target_id, %error, "failed to start the index rebuild: the newly created index is damaged too");
+                tracing::warn!(%target_id, %error, "failed to start rebuilding the disk's shard index: the newly created index \
+                     is damaged too");
                 Ok(())
             }
             Err(error) => Err(error),

@@ -40,7 +40,8 @@ fn rewrite_range<E: Engine>(
         match read_one(engine, file, chunk_start.into(), chunk) {
             Ok(()) => engine.write(file, chunk_start.into(), &[chunk])?,
             Err(error) => {
-                tracing::warn!(start = chunk_start, %error, "failed to read the last records of the segment log during recovery; not rewriting them");
+                tracing::warn!(start = chunk_start, %error, "failed to read the most recent shard records during crash recovery; skipping \
+                     the rewrite that ensures their durability");
             }
         }
     }
@@ -359,7 +360,8 @@ impl<'a, D: Disk> Replay<'a, D> {
                 tracing::warn!(
                     segment = header.number,
                     offset = end_offset,
-                    "the rest of the segment is unreadable; no more records will be appended to it"
+                    "the end of a segment file is unreadable; no more shards will be appended to \
+                     that file"
                 );
                 return Ok(header.segment_bytes);
             }

@@ -235,7 +235,7 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
             }
             Err(error) => {
                 let segment = self.segment_header.number;
-                tracing::warn!(segment, offset, bytes = length, %error, "failed to read part of a segment");
+                tracing::warn!(segment, offset, bytes = length, %error, "failed to read part of a segment file while scanning it for shards");
                 None
             }
         }

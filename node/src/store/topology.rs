@@ -52,7 +52,7 @@ pub(super) fn read<D: Disk>(disk: &D) -> Option<Topology> {
         tracing::warn!(
             directory = %disk.dir().display(),
             %error,
-            "ignoring an unreadable topology file"
+            "ignoring a disk's saved copy of the cluster topology: the file is unreadable"
         );
     }
     result.ok()

@@ -106,8 +106,9 @@ impl RepairRound<'_> {
                 let stuck_slot_count = weakened_stripes.len() - deferred_slots.len();
                 tracing::warn!(
                     slots = stuck_slot_count,
-                    "marking placement group slots as repaired although this reduces fault tolerance: some misplaced shards have not returned to \
-                     their assigned disks"
+                    "marking placement group slots as repaired although some of their shards are \
+                     not yet back on their assigned disks; the affected stripes have reduced \
+                     fault tolerance"
                 );
             }
             let (waiting_slots, complete_slots): (SlotDisks, SlotDisks) = remaining_slots
@@ -198,7 +199,8 @@ impl RepairRound<'_> {
                     slots: slots.to_vec(),
                 };
                 if let Err(error) = self.worker.metadata.cluster_command(command).await? {
-                    tracing::warn!(target = %disk, %error, "the metadata service rejected the command to mark a disk's slots as repaired");
+                    tracing::warn!(target = %disk, %error, "the metadata service rejected the command to mark a disk's placement \
+                         group slots as repaired");
                 }
             }
         }

@@ -237,7 +237,8 @@ impl Scrubber {
             tracing::warn!(
                 %target_id,
                 seconds = elapsed_s,
-                "scrubbing the disk took longer than the configured scrub cycle; raise scrub_bandwidth"
+                "scrubbing the disk took longer than the configured interval between scrubs; \
+                 raise scrub_bandwidth"
             );
         }
     }

@@ -100,7 +100,7 @@ pub(super) struct Index {
 /// Why an existing index cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RebuildReason {
-    #[error("the index belongs to another disk or has lost rows")]
+    #[error("the shard index belongs to another disk or has lost rows")]
     Mismatch,
     #[error(transparent)]
     Damaged(fjall::Error),
@@ -455,7 +455,7 @@ fn discard_index_dir(dir: &Path) -> io::Result<()> {
                 tracing::warn!(
                     directory = %discard_path.display(),
                     %error,
-                    "failed to remove a damaged index"
+                    "failed to remove a disk's damaged shard index"
                 );
             }
         }
@@ -470,7 +470,7 @@ fn discard_index_dir(dir: &Path) -> io::Result<()> {
         tracing::info!(
             directory = %discard_path.display(),
             %error,
-            "failed to remove a damaged index; will retry"
+            "failed to remove a disk's damaged shard index; will retry"
         );
     }
     Ok(())
