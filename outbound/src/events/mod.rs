@@ -213,7 +213,7 @@ impl EventTargets {
     ) -> Result<(), SendError> {
         let Some((_, sender)) = self.targets.get(target_name) else {
             return Err(SendError::new(format!(
-                "the gateway's configuration has no target {target_name:?}"
+                "the gateway's configuration has no event notification target {target_name:?}"
             )));
         };
         match sender {
@@ -270,7 +270,7 @@ mod tests {
                 .await
                 .unwrap_err()
                 .to_string()
-                .contains("no target \"c\"")
+                .contains("no event notification target \"c\"")
         );
         let config_error = |names, url| webhook_targets(names, url).err();
         assert_eq!(
