@@ -103,7 +103,7 @@ impl Domain {
                 tracing::warn!(
                     %error,
                     providers = ?optional_providers,
-                    "failed to open an optional fabric provider; continuing without it"
+                    "failed to open an optional transport (fabric provider); continuing without it"
                 );
                 Self::open(fallback_config)
             }

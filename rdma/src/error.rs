@@ -15,7 +15,7 @@ pub enum OperationError {
     RemoteAccess,
     /// The local memory belongs to another domain or cannot be used on this connection, or the
     /// destination is too short. Nothing was posted.
-    #[error("local protection error: the buffer is too short or belongs to another domain")]
+    #[error("local protection error: the buffer is too short or belongs to another fabric domain")]
     LocalProtection,
     /// An earlier operation failed, or the connection was closed. This operation may or may not
     /// have been executed.
@@ -151,7 +151,7 @@ impl WriteGrantError {
 #[derive(Debug, Error)]
 pub enum OpenError {
     /// No provider was configured.
-    #[error("no fabric provider is configured")]
+    #[error("no fabric provider (verbs, shm or tcp) is configured")]
     NoProvider,
     /// The pool could not be allocated.
     #[error("failed to allocate a fabric memory pool of {bytes} bytes: {source}")]
@@ -178,9 +178,7 @@ impl OpenError {
 #[derive(Debug, Error)]
 pub enum ListenError {
     /// The domain does not support the endpoint's provider.
-    #[error(
-        "cannot listen on a {endpoint} endpoint: this transport is not enabled in this process"
-    )]
+    #[error("cannot listen over {endpoint}: this transport is not enabled in this process")]
     WrongProvider {
         /// The endpoint's provider.
         endpoint: Provider,
@@ -209,9 +207,7 @@ impl ListenError {
 #[derive(Debug, Error)]
 pub enum ConnectError {
     /// The domain does not support the endpoint's provider.
-    #[error(
-        "cannot connect to a {endpoint} endpoint: this transport is not enabled in this process"
-    )]
+    #[error("cannot connect over {endpoint}: this transport is not enabled in this process")]
     WrongProvider {
         /// The endpoint's provider.
         endpoint: Provider,

@@ -53,7 +53,8 @@ impl Domain {
             match self.listen(endpoint).await {
                 Ok(listener) => listeners.push(listener),
                 Err(error) if !required => {
-                    tracing::info!(%endpoint, %error, "failed to listen on an optional fabric endpoint; skipping it");
+                    tracing::info!(%endpoint, %error, "failed to listen on an optional fabric endpoint; continuing with the \
+                         other endpoints");
                 }
                 Err(error) if error.is_address_unavailable() => {
                     unavailable_endpoints.push((endpoint.clone(), error));

@@ -215,7 +215,7 @@ fn check_and_log_availability(provider: Provider) -> bool {
     match provider.check_available() {
         Ok(()) => true,
         Err(reason) => {
-            tracing::info!(%provider, %reason, "fabric = auto: skipping an unavailable provider");
+            tracing::info!(%provider, %reason, "fabric = auto: skipping a transport that is not available on this host");
             false
         }
     }

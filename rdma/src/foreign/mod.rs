@@ -131,10 +131,10 @@ pub enum ForeignError {
     #[error("{0}")]
     NotSupported(String),
     /// The queue pair is already connected, or has failed.
-    #[error("the queue pair is already connected or has failed")]
+    #[error("the RDMA queue pair is already connected or has failed")]
     State,
     /// The memory belongs to another domain.
-    #[error("the memory belongs to another RDMA domain")]
+    #[error("the memory is registered with another RDMA protection domain")]
     OtherDomain,
 }
 

@@ -135,7 +135,8 @@ fn try_register_for_windows(
     let log_unsupported = |error: &io::Error| {
         tracing::info!(
             %error,
-            "the RDMA device does not support memory windows; each grant will use its own memory registration instead"
+            "the RDMA device does not support memory windows; memory will be registered \
+             separately each time a peer is granted access"
         );
     };
     result.inspect_err(log_unsupported).ok()
