@@ -100,7 +100,7 @@ pub enum ImportError {
     /// The version cannot be stored here, or its data does not match its checksums.
     #[error("{0}")]
     Rejected(String),
-    #[error("the object is still being copied")]
+    #[error("the object is still being copied from the import source")]
     InProgress,
 }
 
@@ -116,7 +116,7 @@ impl From<ImportError> for AccessError {
     fn from(error: ImportError) -> Self {
         Self::ImportSourceUnavailable(match error {
             ImportError::Source(RemoteError::Status { status, .. }) => {
-                format!("the source responded with status {status}")
+                format!("the import source responded with status {status}")
             }
             ImportError::Source(_) => "the source is unavailable".to_owned(),
             error => error.to_string(),

@@ -221,7 +221,7 @@ pub async fn copy_settings(
             (Ok(None), _) => continue,
             (Err(error), _) if error.is_transient() => return Err(error),
             (Err(error), _) => Some(format!(
-                "failed to read the setting from the source: {error}"
+                "failed to read this bucket setting from the import source: {error}"
             )),
             (Ok(Some(_)), Some(skip_reason)) => Some(skip_reason.to_owned()),
             (Ok(Some(_)), None)

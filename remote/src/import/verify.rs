@@ -122,7 +122,10 @@ impl Import {
                             comparison.warnings.push(Problem {
                                 key: key.to_string(),
                                 version_id: id.to_string(),
-                                reason: format!("different {property}; not updated, because a client has changed the key in this cluster"),
+                                reason: format!(
+                                    "different {property} than at the source; not updated, \
+                                     because a client has changed the object in this cluster"
+                                ),
                             });
                         }
                         (&mut comparison.different_attributes, None)

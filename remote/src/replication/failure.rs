@@ -60,7 +60,7 @@ impl From<RemoteError> for ReplicationFailure {
 
 impl From<OpError> for ReplicationFailure {
     fn from(error: OpError) -> Self {
-        let reason = format!("failed to read the version: {error}");
+        let reason = format!("failed to read the object version to replicate: {error}");
         match error {
             OpError::Read(ReadError::NoSuchKey | ReadError::NoSuchVersion) | OpError::NoSuchKey => {
                 Self::Superseded
