@@ -70,7 +70,7 @@ pub fn reconcile(mut status: ClusterStatus) -> ClusterStatus {
                 }
                 () if current_operation_time > HANG_THRESHOLD.scaled() => {
                     format!(
-                        "an operation has hung for {} s",
+                        "a disk operation has hung for {} s",
                         current_operation_time.as_secs()
                     )
                 }

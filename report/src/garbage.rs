@@ -52,7 +52,8 @@ pub fn to_text(status: &ClusterStatus) -> String {
     }
     if total.copies_unknown > 0 {
         text += &format!(
-            "\n{} shards belong to stripes that are unknown to the metadata service; these shards are kept",
+            "\n{} shards belong to stripes that are unknown to the metadata service; garbage \
+             collection keeps these shards",
             total.copies_unknown
         );
     }

@@ -10,7 +10,8 @@ pub fn to_text(status: &ClusterStatus) -> Vec<String> {
     let mut lines = Vec::new();
     for (gateway, usage) in &status.handles {
         lines.push(format!(
-            "open objects on {gateway:?}: {} handles pin {}; {} (limit {}) held in memory for one-sided reads",
+            "open objects on {gateway:?}: {} handles pin {} of data; {} (limit {}) held in memory \
+             for one-sided RDMA reads",
             usage.handles,
             ByteSize(usage.pinned_bytes),
             ByteSize(usage.loaded_bytes),

@@ -57,7 +57,7 @@ pub async fn fetch(metadata: &Metadata) -> Vec<ImportStatus> {
                 ..ImportProgress::default()
             },
             Err(error) => ImportProgress {
-                error: format!("failed to read the progress: {error}"),
+                error: format!("failed to read the import's progress: {error}"),
                 ..ImportProgress::default()
             },
         };
@@ -118,8 +118,16 @@ impl ImportStatus {
         let vanished_versions = self.vanished_versions();
         match self.interruption_reason() {
             Some(reason) => Some(format!("the import into {bucket} is interrupted: {reason}")),
-            None if failed_keys > 0 => Some(format!("the import into {bucket} failed for {failed_keys} of the keys; `tenfour import status` lists them")),
-            None => (vanished_versions > 0).then(|| format!("the source of the import into {bucket} has {vanished_versions} fewer versions than were counted; check the source, then run `tenfour import start` again")),
+            None if failed_keys > 0 => Some(format!(
+                "the import into {bucket} failed for {failed_keys} of the keys; `tenfour import status` lists them"
+            )),
+            None => (vanished_versions > 0).then(|| {
+                format!(
+                    "the source of the import into {bucket} has {vanished_versions} fewer versions \
+                 than were counted when the import started; check the source, then run `tenfour \
+                 import start` again"
+                )
+            }),
         }
     }
 

@@ -73,7 +73,7 @@ impl LifecycleProgress {
         let progress = if done_group_count == total_group_count {
             "done".to_owned()
         } else {
-            format!("{done_group_count} of {total_group_count} groups done")
+            format!("scanned {done_group_count} of {total_group_count} metadata groups")
         };
         Some(format!(
             "lifecycle: scan of {scan_date}: {progress}, {} versions and uploads scanned, {} \
@@ -122,7 +122,7 @@ mod tests {
             ])
             .as_deref(),
             Some(
-                "lifecycle: scan of day 2: 1 of 3 groups done, 12 versions and uploads scanned, 3 \
+                "lifecycle: scan of day 2: scanned 1 of 3 metadata groups, 12 versions and uploads scanned, 3 \
                  removed"
             )
         );
@@ -134,6 +134,9 @@ mod tests {
             group_count: 2,
         };
         let line = one_group_unresponsive.to_text(format_date).unwrap();
-        assert!(line.contains("day 1: 1 of 2 groups done"), "{line}");
+        assert!(
+            line.contains("day 1: scanned 1 of 2 metadata groups"),
+            "{line}"
+        );
     }
 }

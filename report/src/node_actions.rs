@@ -96,7 +96,8 @@ pub async fn add(metadata: &Metadata, node_ids: Vec<NodeId>) -> Result<String, N
     commit_cluster_command(metadata, ClusterCommand::AdmitNodes { nodes: node_ids }).await?;
     let map = metadata.refresh_map().await?;
     Ok(format!(
-        "{node_list} let in: {} of {} slots will move; `tenfour status` shows the progress",
+        "{node_list} let in: {} of {} placement group slots will move; `tenfour status` shows the \
+         progress",
         pending_slot_move_count(&map),
         total_slot_count(&map)
     ))
@@ -150,8 +151,8 @@ pub async fn drain(
     commit_cluster_command(metadata, ClusterCommand::DrainNode { node }).await?;
     let slot_count = map.count_slots_referencing(&node_disks(&map, node)) as u64;
     Ok(format!(
-        "draining node {node_number}: {slot_count} of {} slots (about {}) will move; the node keeps serving \
-         its shards until they have been copied to other nodes",
+        "draining node {node_number}: {slot_count} of {} placement group slots (about {}) will \
+         move; the node keeps serving its shards until they have been copied to other nodes",
         total_slot_count(&map),
         ByteSize(used_bytes / (total_slot_count(&map) as u64).max(1) * slot_count)
     ))
@@ -276,7 +277,7 @@ pub async fn close(metadata: &Metadata, node: NodeId) -> Result<Vec<DiskId>, Nod
     let slot_count = map.count_slots_referencing(&disks);
     if slot_count > 0 {
         let still_used_text =
-            format!("node {node_number} is still used by {slot_count} placement group slots");
+            format!("node {node_number} still holds {slot_count} placement group slots");
         return Err(if is_leaving(&map, node) {
             NodeActionError::NotYet {
                 reason: format!("{still_used_text}: these slots are being moved to other nodes"),

@@ -89,7 +89,8 @@ impl RemainingMoves {
             .bytes_per_second
             .map_or(String::new(), |rate| format!(" at {}/s", ByteSize(rate)));
         format!(
-            "rebalancing: {} slots moving, {} queued, about {}{rate_text}; {time_left_text}",
+            "rebalancing: {} placement group slots moving, {} queued, about {}{rate_text}; \
+             {time_left_text}",
             self.moving_slots,
             self.waiting_slots,
             ByteSize(self.bytes)
@@ -157,7 +158,7 @@ mod tests {
             bytes: 600 << 20,
             rates: Rebalancing::default(),
         };
-        let text = "rebalancing: 3 slots moving, 4 queued, about 600MiB";
+        let text = "rebalancing: 3 placement group slots moving, 4 queued, about 600MiB";
         assert_eq!(
             remaining_moves.to_text(),
             format!("{text}; time left unknown")

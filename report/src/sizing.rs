@@ -13,14 +13,15 @@ pub fn warnings(tolerance: Tolerance, replica_count: Option<usize>) -> Vec<Strin
             disk_count => format!("It survives the loss of any {disk_count} disks"),
         };
         warnings.push(format!(
-            "warning: this cluster does not survive the loss of a host: that requires storage nodes on at least two \
-             hosts (four hosts if the feature level is below 4). {disk_tolerance_text}."
+            "warning: this cluster does not survive the loss of a host. For host fault tolerance, \
+             run storage nodes on at least two hosts, or at least four if the cluster's feature \
+             level is below 4. {disk_tolerance_text}."
         ));
     }
     if let Some(replica_count @ 1..=2) = replica_count {
         warnings.push(format!(
-            "warning: the metadata does not survive the loss of a replica or its disk. That requires \
-             three replicas, and this cluster has {replica_count}."
+            "warning: the metadata does not survive the loss of a replica or its disk. Fault \
+             tolerance requires three metadata replicas, and this cluster has {replica_count}."
         ));
     }
     warnings

@@ -30,11 +30,12 @@ pub fn to_text(splits: &Splits) -> Option<String> {
     let progress = match phase {
         SplitPhase::Copying => format!("{} replicas have a copy", replicas_with_copy.len()),
         SplitPhase::Bootstrapping => {
-            format!("the new group {child} owns half of the keys and is starting")
+            format!("the new metadata group {child} owns half of the keys and is starting")
         }
         SplitPhase::Trimming => {
             format!(
-                "the new group {child} owns half of the keys; both groups are deleting the rows they no longer own"
+                "the new metadata group {child} owns half of the keys; both groups are deleting \
+                 the rows they no longer own"
             )
         }
     };

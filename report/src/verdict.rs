@@ -261,7 +261,7 @@ fn describe_tolerance(
         }
         (0, 0) => "the cluster cannot tolerate another node or disk failure".to_owned(),
         (0, disk_count) => format!(
-            "the cluster can tolerate losing {}, but no node",
+            "the cluster can tolerate losing {}, but not a whole node",
             format_count(disk_count, "disk")
         ),
         (node_count, disk_count) if node_count == disk_count => {
@@ -411,7 +411,8 @@ fn check_shapes(Health { shapes, .. }: &Health) -> Option<Finding> {
              restriped: see `tenfour admin stripes --help`."
         ),
         None => format!(
-            "The shapes of the stored stripes are not all known yet, so some may be wider than {shape}."
+            "The cluster is still counting its stripes by shape (data + parity shards); some may \
+             be wider than {shape}, and survive fewer node losses."
         ),
     };
     Some((State::Warning, text))
@@ -657,7 +658,7 @@ mod tests {
         assert_eq!(
             severity_and_summary(cluster_status_with(1, 4, GIB)),
             ok_verdict(
-                "The only node is up; the cluster can tolerate losing any 1 disk, but no node."
+                "The only node is up; the cluster can tolerate losing any 1 disk, but not a whole node."
             )
         );
         assert_eq!(
