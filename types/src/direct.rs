@@ -165,9 +165,12 @@ pub enum DeliveryError {
     Shard(#[from] ShardError),
     #[error("the node has no connection to the client")]
     NotConnected,
-    #[error("the write to the client failed")]
+    #[error("the node failed to write the data to the client's memory")]
     WriteFailed,
-    #[error("the request to start the direct write arrived after the node had discarded the chunk")]
+    #[error(
+        "the direct read expired: the node had already discarded the data when it was told to \
+         send it to the client"
+    )]
     Expired,
 }
 

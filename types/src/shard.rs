@@ -48,6 +48,6 @@ pub enum ShardError {
     /// Since the sender's map epoch, the placement group has assigned this shard index to another
     /// disk, so the sender must fetch a newer map. This is not a node failure, and nothing was
     /// stored.
-    #[error("the sender's cluster map is stale")]
+    #[error("the sender's cluster map is stale: the shard is now assigned to another disk")]
     StaleEpoch,
 }

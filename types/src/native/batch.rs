@@ -30,7 +30,7 @@ pub const BUFFER_TOO_SMALL: &str = "BufferTooSmall";
 /// Returns the message of a [`BUFFER_TOO_SMALL`] error.
 pub fn buffer_too_small_message(needed_bytes: u64) -> String {
     format!(
-        "The item has {needed_bytes} bytes, which do not fit in the rest of the buffer. Pass a \
+        "This batch item needs {needed_bytes} bytes, more than is left in the buffer. Pass a \
          larger buffer, or request fewer items."
     )
 }
