@@ -134,7 +134,7 @@ fn find_violations(edges: &[DependencyEdge]) -> Vec<String> {
             }
             (_, Some(allowed_crates)) if !allowed_crates.contains(&from.as_str()) => {
                 messages.push(format!(
-                    "{from} must not use {to}: only {} may",
+                    "{from} must not use {to}: it is allowed only in {}",
                     allowed_crates.join(", ")
                 ));
             }

@@ -55,7 +55,8 @@ fn lint_violations(path: &str, text: &str) -> Vec<String> {
     }
     if code.contains("todo!") || code.contains("unimplemented!") {
         messages.push(format!(
-            "{path}: contains an unimplemented placeholder macro"
+            "{path}: contains a todo or unimplemented macro call; implement the code, or return \
+             an error"
         ));
     }
     for marker in TODO_MARKERS
