@@ -23,7 +23,7 @@ pub fn policy(bytes: &[u8]) -> bool {
     let bucket_policy = Policy::parse_bucket(text, "data");
     assert!(
         bucket_policy.is_err() || bucket_policy == resource_policy,
-        "bucket validation must not change the parsed policy"
+        "the extra checks on bucket policies must not change the parsed policy"
     );
     let is_valid_policy = identity_policy.is_ok() || resource_policy.is_ok();
     for principal in [anonymous(), user()] {
@@ -123,7 +123,7 @@ fn check_invariants(
     );
     assert!(
         !decision.is_allowed || decision_with_ownership_and_acl.is_allowed,
-        "ownership must not remove access"
+        "bucket ownership and an ACL grant must not turn an allow into a denial"
     );
     let policies_with_boundary = ApplicablePolicies {
         boundary: policies.first().map(|policy| &**policy),

@@ -389,7 +389,7 @@ fn print_stages(rounds: &[PhaseResult]) {
         .collect();
     table::print(&header, &rounds.iter().map(format_row).collect::<Vec<_>>());
     println!(
-        "\n  to nodes, to metadata: requests per operation. cached: bytes served from the gateway's cache, without reading from a node; use \
+        "\n  'to nodes', 'to metadata': gateway requests per operation. cached: bytes served from the gateway's cache, without reading from a node; use \
          `tenfour up --cache 0` to measure the nodes."
     );
 }

@@ -185,7 +185,7 @@ async fn disable_direct_reads(cluster: &Cluster, gateway: &str) -> Result<()> {
     kill_process(old_pid, Signal::KILL)?;
     let deadline = Instant::now() + RESTART_TIMEOUT;
     while find_pid().is_none_or(|pid| Pid::from_raw(pid) == Some(old_pid)) {
-        ensure!(Instant::now() < deadline, "{gateway} was not restarted");
+        ensure!(Instant::now() < deadline, "{gateway} was not restarted after it was killed to disable direct reads");
         sleep(Duration::from_millis(50)).await;
     }
     Ok(())

@@ -195,7 +195,7 @@ fn draw_marker(svg: &mut String, record: &Record, x: f64) {
         return;
     }
     let title = format!(
-        "{} {} through {}: {:?}",
+        "{} {} via {}: {:?}",
         record.action.kind(),
         record.key,
         record.endpoint,

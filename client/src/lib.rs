@@ -341,7 +341,7 @@ impl S3 {
             };
             if !expected.matches(position, &data) {
                 return Err(ClientError::Content(format!(
-                    "{key}: data differs in the {} bytes at offset {position}",
+                    "{key}: the object differs from the expected pattern within the {} bytes at offset {position}",
                     data.len()
                 )));
             }

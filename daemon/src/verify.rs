@@ -127,7 +127,7 @@ async fn refresh_rows(
                 )
                 .await?;
             let IndexResponse::StripeStates(states) = response.response else {
-                bail!("unexpected response type from {group}")
+                bail!("unexpected response type from metadata group {group} to a query for stripe states")
             };
             for ((row, intact_count), state) in batch.iter().zip(states) {
                 match state {

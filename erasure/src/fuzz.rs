@@ -43,7 +43,7 @@ pub fn reconstruct(bytes: &[u8]) -> bool {
         for (index, shard) in case.requested_indices.iter().zip(rebuilt_shards) {
             assert_eq!(
                 shard, &stripe[*index],
-                "the reference rebuilt shard {index} incorrectly"
+                "the reference codec rebuilt shard {index} incorrectly"
             );
         }
     }
@@ -51,7 +51,7 @@ pub fn reconstruct(bytes: &[u8]) -> bool {
         assert_eq!(
             run_case(&**codec, &case, &stripe),
             expected,
-            "{} differs from the reference",
+            "codec {} returned a different reconstruction result than the reference codec",
             codec.name()
         );
     }

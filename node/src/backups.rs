@@ -283,7 +283,7 @@ mod tests {
         assert_eq!(
             remove_obsolete_backups(&store, &backups, 1, None).await,
             0,
-            "nothing should be removed while the disk has no stored metadata incarnation"
+            "nothing should be removed while the disk has stored no metadata state id"
         );
         store
             .save_incarnation(&MetadataIncarnation {
@@ -294,7 +294,7 @@ mod tests {
         assert_eq!(
             remove_obsolete_backups(&store, &backups, 1, None).await,
             0,
-            "nothing should be removed while the disk stores a different metadata incarnation"
+            "nothing should be removed while the disk stores a different metadata state id"
         );
         assert_eq!(
             remove_obsolete_backups(&store, &backups, 1, Some(3)).await,

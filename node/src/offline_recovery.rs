@@ -466,7 +466,7 @@ impl Read for SnapshotReader {
                 stripe_id_with_shape(chunk_stripe_id(self.backup_number, chunk_number), shape);
             let content = self.disks.read_chunk(stripe, shape).map_err(|error| {
                 io::Error::other(format!(
-                    "chunk {chunk_number} of backup {}: {error}",
+                    "failed to read chunk {chunk_number} of metadata backup {}: {error}",
                     self.backup_number
                 ))
             })?;

@@ -48,7 +48,7 @@ pub(crate) enum PeerError {
     Connect(#[from] ConnectError),
     #[error("the node at this address is not the expected node, or belongs to another cluster")]
     WrongNode,
-    #[error("the node's first message after connecting was missing or unexpected")]
+    #[error("the node accepted the connection, but did not send a valid first message in time")]
     UnexpectedMessage,
 }
 

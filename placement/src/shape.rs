@@ -209,7 +209,7 @@ mod tests {
             assert_eq!(
                 reassign_lost_slots(&map.groups, &map),
                 map.groups,
-                "`refill` must not rearrange groups that lost no disk"
+                "`reassign_lost_slots` must not rearrange groups that lost no disk"
             );
             map.groups = rebalance(&map.groups, &map);
             assert_tolerant_and_balanced(&map);

@@ -184,7 +184,7 @@ pub enum ListenError {
         endpoint: Provider,
     },
     /// Another process is listening on the endpoint.
-    #[error("{endpoint} is in use by a running process")]
+    #[error("cannot listen on {endpoint}: it is in use by a running process")]
     InUse { endpoint: String },
     /// A system call failed.
     #[error("failed to listen on {endpoint}: {source}")]

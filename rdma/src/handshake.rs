@@ -74,7 +74,7 @@ pub enum HandshakeError {
     )]
     Io(#[from] io::Error),
     /// The peer uses another protocol or version.
-    #[error("the peer uses another protocol or protocol version")]
+    #[error("handshake failed: the peer uses another protocol or protocol version")]
     Protocol,
     /// The peer has a different cluster key.
     #[error("the peer does not have this cluster's key")]

@@ -140,7 +140,7 @@ async fn run_queue_cleanup(metadata: &Metadata) {
         next_cleanup_at = Instant::now() + CLEANUP_INTERVAL.scaled();
         for group in metadata.index_groups() {
             if let Err(error) = discard_orphaned_queues(metadata, group).await {
-                tracing::debug!(%error, %group, "failed to discard unused replication queues");
+                tracing::debug!(%error, %group, "failed to discard the replication queues of buckets that are no longer replicated");
             }
         }
     }

@@ -28,7 +28,7 @@ pub fn to_text(splits: &Splits) -> Option<String> {
         replicas_with_copy,
     } = splits.current.as_ref()?;
     let progress = match phase {
-        SplitPhase::Copying => format!("{} replicas have a copy", replicas_with_copy.len()),
+        SplitPhase::Copying => format!("{} replicas have copied its tables", replicas_with_copy.len()),
         SplitPhase::Bootstrapping => {
             format!("the new metadata group {child} owns half of the keys and is starting")
         }
@@ -104,7 +104,7 @@ mod tests {
         };
         assert_eq!(
             to_text(&splits).unwrap(),
-            format!("metadata group {parent} is being split: 2 replicas have a copy")
+            format!("metadata group {parent} is being split: 2 replicas have copied its tables")
         );
         let expected = json!({ "parent": 2, "child": 3, "phase": "copying", "copied": [1, 3] });
         assert_eq!(

@@ -685,7 +685,7 @@ mod tests {
         assert_eq!(
             severity_and_summary(status.clone()).0,
             State::Warning,
-            "a poisoned disk counts even if its node reports it as healthy"
+            "a poisoned disk should raise a warning even if its node reports it as healthy"
         );
         first_disk(&mut status).healthy = false;
         let health_with_disk_dir = |dir: &str| {
@@ -804,7 +804,7 @@ mod tests {
             assert_eq!(
                 Verdict::new(&health).worst_severity,
                 expected_severity,
-                "fault {fault_index}"
+                "wrong severity for fault {fault_index}"
             );
         }
         let silent_node_health = Health::new(

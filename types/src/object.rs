@@ -16,7 +16,7 @@ pub enum NameError {
     )]
     Bucket,
     /// The key is empty or longer than 1,024 bytes.
-    #[error("a key must be 1 to 1024 bytes of UTF-8")]
+    #[error("an object key must be 1 to 1024 bytes of UTF-8")]
     Key,
 }
 

@@ -34,7 +34,7 @@ pub enum ShardError {
     #[error("the disk is full")]
     DiskFull,
     /// The disk has no shard with this stripe, index and digest.
-    #[error("shard not found")]
+    #[error("shard not found on the disk")]
     NotFound,
     /// The shard exists, but failed verification when read from disk.
     #[error("the shard is damaged on disk")]

@@ -50,7 +50,7 @@ fn lint_violations(path: &str, text: &str) -> Vec<String> {
     }
     if !text.starts_with("//!") {
         messages.push(format!(
-            "{path}: missing a leading `//!` comment with the module's purpose and invariants"
+            "{path}: the file must start with a `//!` comment that states the module's purpose and invariants"
         ));
     }
     if code.contains("todo!") || code.contains("unimplemented!") {
@@ -171,7 +171,7 @@ fn every_fuzz_target_has_program_corpus_and_replay_test() {
     let replayed_targets: BTreeSet<String> = replay_arguments.map(str::to_owned).collect();
     assert!(
         fuzz_targets.contains("types_messages"),
-        "no fuzz targets were read from the manifest"
+        "failed to read the fuzz targets from fuzz/Cargo.toml: types_messages is missing"
     );
     assert_eq!(fuzz_targets, file_stems("fuzz/fuzz_targets"));
     assert_eq!(fuzz_targets, file_stems("fuzz/corpus"));
@@ -183,7 +183,7 @@ fn every_file_follows_the_lint_rules() {
     let files = files("rs");
     assert!(
         files.iter().any(|(path, _)| path == "types/src/ids.rs"),
-        "no source files were found"
+        "failed to find the workspace's Rust files: types/src/ids.rs is missing"
     );
     let messages: Vec<String> = files
         .iter()

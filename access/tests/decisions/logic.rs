@@ -194,7 +194,7 @@ fn boundaries_and_session_policies_restrict_access() {
         assert_eq!(
             scenario.can_get(&user("alice")),
             expected,
-            "{} {} {:?}",
+            "identity policy: {}, boundary: {}, session policies: {:?}",
             scenario.identity,
             scenario.boundary,
             scenario.session

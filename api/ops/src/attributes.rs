@@ -159,7 +159,7 @@ pub fn check_feature_level(headers: &Headers, feature_level: Level) -> Result<()
 /// The cluster feature level is too low for attributes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error(
-    "Tags, locks, storage classes and encryption need feature level {required_level}, but the cluster is at level \
+    "Tags, object locks, storage classes and encryption need feature level {required_level}, but the cluster is at level \
      {level} during an upgrade. Send the request without them, or retry after the upgrade."
 )]
 pub struct LevelTooLow {

@@ -142,7 +142,7 @@ pub async fn check_import_source(
     let settings = config.bucket_settings(access_request.check(&config)?.id);
     if settings.documents.contains_key(IMPORT_DOCUMENT) {
         return Err(OpError::Invalid(
-            "The bucket is itself being imported. Finish or cancel that import before importing from it.".to_owned(),
+            "An import into this bucket is in progress. Finish or cancel it before importing from this bucket.".to_owned(),
         ));
     }
     Ok(())

@@ -73,7 +73,7 @@ impl PinnedVersion {
             looked_up_at: Mutex::new(Some(looked_up_at)),
             are_attributes_uncertain: AtomicBool::new(false),
             body: body
-                .ok_or_else(|| OpError::Invalid("The object cannot be pinned.".to_owned()))?,
+                .ok_or_else(|| OpError::Invalid("Cannot open a handle: the object's data cannot be pinned.".to_owned()))?,
         })
     }
 
@@ -188,7 +188,7 @@ impl PinnedVersion {
         request: &ReadRequest,
     ) -> Result<ReadOutcome, OpError> {
         if matches!(request.range, ReadRange::Part(_)) {
-            let message = "A handle reads byte ranges, not parts.";
+            let message = "An object handle cannot be read by part number. Use a byte range.";
             return Err(OpError::Invalid(message.to_owned()));
         }
         let requested_range = if request.if_range_matches(&self.manifest) {

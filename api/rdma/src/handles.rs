@@ -45,7 +45,7 @@ pub(super) fn validate_selector(
 }
 
 fn invalid_selector_error() -> Rejection {
-    let message = "?open is valid only on Head and GetMany. Only Head, Get, Load and \
+    let message = "Invalid selector for this operation: only Head and GetMany accept ?open, and only Head, Get, Load and \
                    Close accept ?handle=ID.";
     Rejection::new("InvalidRequest", message)
 }

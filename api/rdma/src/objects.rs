@@ -337,7 +337,7 @@ impl SessionContext {
         let buffer_capacity = destination.map_or(0, |destination| u64::from(destination.bytes));
         if range_bytes > buffer_capacity {
             let message = format!(
-                "The requested range has {range_bytes} bytes, but the client's buffer holds only {buffer_capacity}. Provide a \
+                "The requested range has {range_bytes} bytes, but the client's buffer holds only {buffer_capacity} bytes. Provide a \
                  larger buffer, or request a smaller range."
             );
             return Err(Rejection::new("InvalidRequest", message));

@@ -192,7 +192,7 @@ impl DirectRead<'_> {
             // Close the queue, so that late grants are not mistaken for the response to the next
             // `Assign`.
             follow_ups.close();
-            let message = "The client did not grant access to its buffer in time.";
+            let message = "The direct read timed out waiting for the client to grant write access to its buffer.";
             return Err(Rejection::new("RequestTimeout", message));
         };
         if grants.is_empty() {

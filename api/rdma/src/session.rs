@@ -312,7 +312,7 @@ impl Session {
         let (request_id, request, sse_c_key) = match native::request::decode(message)? {
             ToGateway::Request { id, request } => (id, request, None),
             ToGateway::RequestWithKey { id, request, key } => (id, request, Some(key)),
-            _ => return Err(SessionEnd::Protocol("the slot does not contain a request")),
+            _ => return Err(SessionEnd::Protocol("the client wrote a message other than a request to a request slot")),
         };
         let content_range = if has_inline_body(&request.operation) {
             body_start..frame.len()
@@ -424,7 +424,7 @@ impl Session {
                 )),
             },
             Some(None) => Err(SessionEnd::Protocol(
-                "this request accepts no follow-up messages",
+                "follow-up message for a request that accepts none",
             )),
             // The request is no longer in flight: it was rejected while the client was sending this
             // message.

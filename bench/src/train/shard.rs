@@ -150,7 +150,7 @@ mod tests {
             let completed_images = shard
                 .chunks(length)
                 .map(|chunk| verifier.verify(chunk).unwrap());
-            assert_eq!(completed_images.sum::<u64>(), 4, "{length}");
+            assert_eq!(completed_images.sum::<u64>(), 4, "chunk length {length}");
         }
     }
 
@@ -165,7 +165,7 @@ mod tests {
                 ShardVerifier::new(members())
                     .verify(&damaged_shard)
                     .is_err(),
-                "{offset}"
+                "corruption at offset {offset} was not detected"
             );
         }
     }

@@ -26,7 +26,7 @@ pub(super) async fn upload_missing_objects(data_set: &DataSet, bucket: &S3) -> R
         return Ok(0);
     }
     eprintln!(
-        "storing {} images and {} shards …",
+        "storing {} images and {} tar shards …",
         images.len(),
         shards.len()
     );

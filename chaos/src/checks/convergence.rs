@@ -163,9 +163,9 @@ async fn describe_pending_release(metadata: &Metadata) -> Result<Option<String>>
         })) = response.response
         {
             let blocker = if is_releasable {
-                "watermarks"
+                "the next Watermark command"
             } else {
-                "readers"
+                "reads in progress"
             };
             let applied_index = response.applied;
             return Ok(Some(format!(

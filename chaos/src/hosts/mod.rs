@@ -162,7 +162,7 @@ async fn wait_until_ok(metadata: &Metadata) -> Result<String> {
     };
     retry(REPAIR_TIMEOUT, check_health)
         .await
-        .context("the cluster did not recover")
+        .context("timed out waiting for the cluster to finish repairing and rebalancing")
 }
 
 async fn wait_for_nodes(metadata: &Metadata, count: u32) -> Result<()> {

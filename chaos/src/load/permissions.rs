@@ -214,7 +214,7 @@ impl Guest<'_> {
         let outcome = match timeout(REQUEST_TIMEOUT, request).await {
             Ok(Ok(_)) => Outcome::Done,
             Ok(Err(error)) => classify_error(&error),
-            Err(_) => Outcome::Failed("timed out".to_owned()),
+            Err(_) => Outcome::Failed("the guest's read timed out".to_owned()),
         };
         self.journal.add(Record {
             client: ADMIN_CLIENT_ID + self.gateway_number,

@@ -243,7 +243,7 @@ impl Admin<'_> {
         let outcome = match timeout(REQUEST_TIMEOUT, request).await {
             Ok(Ok(_)) => Outcome::Done,
             Ok(Err(error)) => Outcome::Unknown(error.to_string()),
-            Err(_) => Outcome::Unknown("timed out".to_owned()),
+            Err(_) => Outcome::Unknown("the bucket policy change timed out".to_owned()),
         };
         let is_acknowledged = outcome == Outcome::Done;
         self.journal.add(Record {
@@ -299,7 +299,7 @@ impl Visitor<'_> {
         {
             Ok(Ok(_)) => Outcome::Done,
             Ok(Err(error)) => classify_error(&error),
-            Err(_) => Outcome::Failed("timed out".to_owned()),
+            Err(_) => Outcome::Failed("the visitor's request timed out".to_owned()),
         };
         self.journal.add(Record {
             client: ADMIN_CLIENT_ID + self.gateway_number,

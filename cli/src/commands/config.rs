@@ -142,8 +142,8 @@ fn create_cluster_files(arguments: &NewArguments) -> Result<()> {
             existing_path.display()
         );
     }
-    let host_names = expand_name_patterns(hosts).context("--hosts")?;
-    let disk_count = expand_name_patterns(disks).context("--disks")?.len();
+    let host_names = expand_name_patterns(hosts).context("invalid --hosts")?;
+    let disk_count = expand_name_patterns(disks).context("invalid --disks")?.len();
     if let Some(dir) = disks.iter().find(|dir| !dir.trim().starts_with('/')) {
         bail!("--disks: {dir:?} is not an absolute path");
     }
@@ -159,7 +159,7 @@ fn create_cluster_files(arguments: &NewArguments) -> Result<()> {
     let disk_list: Vec<String> = disks.iter().map(|dir| toml_string(dir.trim())).collect();
     let capacity_line = match capacity {
         Some(size) => {
-            config::parse_capacity(size).context("--capacity")?;
+            config::parse_capacity(size).context("invalid --capacity")?;
             format!("capacity = {}", toml_string(size))
         }
         None => "# capacity = \"18TB\"    # of each disk; by default, the size of its file system"

@@ -84,7 +84,7 @@ pub async fn run(arguments: CompareArguments) -> Result<()> {
     arguments.timeout_scale.set_for_process();
     let object_list: VerificationInput =
         serde_json::from_slice(&std::fs::read(&arguments.list).with_path(&arguments.list)?)
-            .context("invalid object list")?;
+            .context("failed to parse the list of objects to verify")?;
     let client = object_list.client()?;
     let next_object_index = std::sync::atomic::AtomicUsize::new(0);
     let run_worker = async || -> Result<()> {
@@ -95,7 +95,7 @@ pub async fn run(arguments: CompareArguments) -> Result<()> {
             };
             verify_object(&client, object)
                 .await
-                .with_context(|| format!("object {:?}", object.key))?;
+                .with_context(|| format!("failed to verify object {:?}", object.key))?;
         }
     };
     futures::future::try_join_all((0..CONCURRENCY).map(|_| run_worker())).await?;

@@ -56,7 +56,7 @@ async fn read_batch(client: &Client, bucket: &str, objects: &[StoredObject]) -> 
         buffer.context("get_many did not return the caller's buffer")?,
     );
     for ((item, result), pattern) in items.iter().zip(batch.items).zip(patterns) {
-        let item_result = result.with_context(|| format!("object {:?}", item.key))?;
+        let item_result = result.with_context(|| format!("failed to read object {:?}", item.key))?;
         ensure!(
             item_result.bytes as u64 == pattern.len()
                 && pattern.matches(0, &buffer[item_result.span()]),

@@ -90,7 +90,7 @@ impl<'a> Demo<'a> {
         let started_at = Instant::now();
         let addresses = find_free_loopback_addresses(2, &[])?;
         let options = LocalClusterOptions {
-            s3_address: *addresses.first().context("no free port")?,
+            s3_address: *addresses.first().context("no free loopback port for the demo's S3 endpoint")?,
             console: ConsoleListen::Disabled,
             rdma_address: addresses.get(1).copied(),
             direct_reads: false,
@@ -272,7 +272,7 @@ impl<'a> Demo<'a> {
             upload_tasks.spawn(async move {
                 put_object(&client, &object)
                     .await
-                    .with_context(|| format!("object {:?}", object.key))
+                    .with_context(|| format!("failed to store object {:?}", object.key))
             });
         }
         while let Some(result) = upload_tasks.join_next().await {

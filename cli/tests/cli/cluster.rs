@@ -206,11 +206,11 @@ fn unmodified_s3_clients_work() {
             "localhost",
         ])
         .output()
-        .expect("boto3");
+        .expect("failed to run s3_clients.py");
     assert_success(&boto3_output);
 
     let files_dir = temp_dir.path().join("files");
-    std::fs::create_dir_all(files_dir.join("deep")).expect("a directory");
+    std::fs::create_dir_all(files_dir.join("deep")).expect("failed to create the test directory");
     for number in 0..60u64 {
         let name = if number % 2 == 0 {
             format!("{number}.bin")
@@ -221,13 +221,13 @@ fn unmodified_s3_clients_work() {
             files_dir.join(name),
             Pattern::new(number, number * 997).to_bytes(),
         )
-        .expect("file");
+        .expect("failed to write a test file");
     }
     std::fs::write(
         temp_dir.path().join("large"),
         Pattern::new(9, 30 << 20).to_bytes(),
     )
-    .expect("file");
+    .expect("failed to write the large test file");
     let run_aws_s3 = |arguments: &[&str]| {
         let output = Command::new(&aws)
             .args([
@@ -246,7 +246,7 @@ fn unmodified_s3_clients_work() {
             // A retry would hide a response that the client failed to parse.
             .env("AWS_MAX_ATTEMPTS", "1")
             .output()
-            .expect("aws");
+            .expect("failed to run the AWS CLI");
         assert_success(&output);
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
@@ -333,7 +333,7 @@ fn client_trusting_the_certificate_is_served_over_tls() {
         temp_dir.path().join("sent"),
         Pattern::new(1, 20 << 20).to_bytes(),
     )
-    .expect("file");
+    .expect("failed to write the test file");
     for arguments in [
         ["mb", "s3://work", ""],
         ["cp", "sent", "s3://work/key"],
@@ -354,7 +354,7 @@ fn client_trusting_the_certificate_is_served_over_tls() {
             .env("AWS_ACCESS_KEY_ID", &cluster.credentials.access_key)
             .env("AWS_SECRET_ACCESS_KEY", &cluster.credentials.secret_key)
             .output()
-            .expect("aws");
+            .expect("failed to run the AWS CLI");
         assert_success(&output);
     }
     assert!(

@@ -255,7 +255,7 @@ pub fn send_signal(pids: &[u32], signal_flag: &str) {
         .arg(signal_flag)
         .args(pids)
         .status()
-        .expect("kill");
+        .expect("failed to run kill");
     assert!(status.success());
 }
 
@@ -267,7 +267,7 @@ pub fn remove_dir_of_running_process(dir: &Path) {
     while let Err(error) = std::fs::remove_dir_all(&renamed_dir) {
         assert!(
             started_at.elapsed() < WAIT_TIMEOUT,
-            "{}: {error}",
+            "timed out removing {}: {error}",
             renamed_dir.display()
         );
     }

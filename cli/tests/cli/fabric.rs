@@ -123,7 +123,7 @@ fn plaintext_is_absent_from_network_disks_logs_and_memory() {
     let output = command
         .args([script, tenfour_binary()])
         .output()
-        .expect("unshare (util-linux)");
+        .expect("failed to run unshare, which is part of util-linux");
     let output_text =
         String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     assert!(output.status.success(), "{output_text}");

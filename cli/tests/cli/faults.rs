@@ -268,7 +268,7 @@ async fn has_new_version(
         (true, _) => Ok(true),
         (false, true) => Ok(false),
         (false, false) => Err(format!(
-            "the object's {} bytes match neither the old nor the new version",
+            "the object's {} bytes match neither the old nor the new content",
             bytes.len()
         )),
     }

@@ -170,7 +170,7 @@ fn full_cluster_of_unequal_disks_survives_any_two_node_losses() {
                     .get_compare(&key, &body)
                     .await
                     .unwrap_or_else(|error| {
-                        panic!("failed to read {key} with nodes {paused_nodes:?} stopped: {error}")
+                        panic!("failed to read {key} with nodes {paused_nodes:?} paused: {error}")
                     });
             }
         });

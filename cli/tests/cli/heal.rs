@@ -71,7 +71,7 @@ fn wait_for_status(
         }
         assert!(
             started_at.elapsed() < REPAIR_TIMEOUT,
-            "{description}: timed out after {REPAIR_TIMEOUT:?}: {status:#}"
+            "timed out after {REPAIR_TIMEOUT:?} waiting until {description}: {status:#}"
         );
         std::thread::sleep(Duration::from_millis(300));
     }

@@ -91,7 +91,7 @@ impl NamedHostCluster {
         while !condition() {
             let logs = ["meta.log", "node.log", "gateway.log"]
                 .map(|log_name| std::fs::read_to_string(self.path(log_name)));
-            assert!(started_at.elapsed() < TIMEOUT, "{description}: {logs:?}");
+            assert!(started_at.elapsed() < TIMEOUT, "timed out waiting for '{description}'; logs: {logs:?}");
             std::thread::sleep(Duration::from_millis(100));
         }
     }

@@ -143,7 +143,7 @@ impl ImportFixture {
             if condition(&status) {
                 return;
             }
-            assert!(started_at.elapsed() < COPY_TIMEOUT, "{status}");
+            assert!(started_at.elapsed() < COPY_TIMEOUT, "timed out polling a command; last output: {status}");
             std::thread::sleep(Duration::from_millis(200));
         }
     }
@@ -199,7 +199,7 @@ fn minio_is_imported_while_clients_work_and_gateways_are_killed() {
     ] {
         assert!(
             !fixture.run_tenfour_unchecked(line).status.success(),
-            "{line}"
+            "this command should fail while the import is incomplete: {line}"
         );
     }
 

@@ -394,7 +394,7 @@ fn bootstrap_requires_empty_nodes() {
         while !condition() {
             assert!(
                 started_at.elapsed() < Duration::from_secs(60),
-                "{description}: {}",
+                "timed out waiting until {description}; log of node-01: {}",
                 cluster.log("node-01")
             );
             sleep(Duration::from_millis(100));

@@ -331,7 +331,7 @@ mod tests {
         assert_eq!(
             read_options(16, 2).unwrap(),
             (1, 0),
-            "`second` should read as zero, because it is beyond the caller's struct_size"
+            "the second field should read as zero, because it is beyond the caller's struct_size"
         );
         for invalid_size in [0, 7, 5000] {
             assert!(

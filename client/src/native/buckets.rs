@@ -22,7 +22,7 @@ fn is_unsupported_by_gateway(bucket: &str, failure: &Failure) -> bool {
 
 fn gateway_too_old_error() -> Failure {
     let message = "The gateway runs an older release that does not support bucket operations over RDMA. \
-         Upgrade it, or give the client its HTTP address.";
+         Upgrade the gateway, or configure the client with the gateway's HTTP address.";
     let (code, message) = ("NotImplemented".to_owned(), message.to_owned());
     Refusal {
         code,

@@ -560,7 +560,7 @@ impl Client {
         match timeout(self.response_timeout(len).scaled(), task).await {
             Ok(Ok(gpu_result)) => gpu_result.map_err(|error| gpu_failure(&error)),
             Ok(Err(_)) | Err(_) => Err(Failure::not_applied(Error::Config(
-                "the GPU driver did not respond".to_owned(),
+                "a call to the GPU driver timed out or panicked".to_owned(),
             ))),
         }
     }

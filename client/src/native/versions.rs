@@ -29,7 +29,7 @@ pub(super) fn translate_unsupported_error(resource: &str, error: Error) -> Error
     if !is_selector_unsupported_error(resource, &error) {
         return error;
     }
-    let message = "The gateway runs an older release that does not support object versioning. Upgrade it, or omit \
+    let message = "The gateway runs an older release that does not support object versioning. Upgrade the gateway, or omit \
          the version id.";
     Error::Refused(Refusal {
         code: "NotImplemented".to_owned(),

@@ -98,7 +98,7 @@ impl AuditSection {
         match self.on_failure.as_str() {
             "drop" => Ok(OnFailure::DropLines),
             "refuse" => Ok(OnFailure::Reject),
-            other => bail!("audit: `on_failure` must be drop or refuse, not {other:?}"),
+            other => bail!("audit: `on_failure` must be `drop` or `refuse`, not {other:?}"),
         }
     }
 }

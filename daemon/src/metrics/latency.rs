@@ -239,7 +239,7 @@ impl MetricsPage {
                 )
             })
         });
-        let help = "Time until a command is committed by a majority of replicas, as measured by the group's leader";
+        let help = "Time until a command is committed by a majority of replicas, as measured by the metadata group's leader";
         self.add_histograms("metadata_commit_seconds", help, commit_histograms);
     }
 }

@@ -146,17 +146,17 @@ impl MetricsPage {
         };
         self.add_gauges(
             "events_waiting",
-            "Events waiting for delivery to a target",
+            "Events waiting for delivery to a notification target",
             samples_of(|backlog| backlog.pending as f64),
         );
         let help =
-            "Events dropped because the target's backlog was full or the target rejected them";
+            "Events dropped because the notification target's backlog was full or the target rejected them";
         self.add_counters(
             "events_dropped",
             help,
             samples_of(|backlog| backlog.dropped as f64),
         );
-        let help = "1 while delivery to a target is failing; `tenfour status` shows the error";
+        let help = "1 while delivery to a notification target is failing; `tenfour status` shows the error";
         self.add_gauges(
             "event_target_failing",
             help,
@@ -187,7 +187,7 @@ impl MetricsPage {
         );
         add(
             "import_failed_keys",
-            "Keys that the current pass failed to copy",
+            "Keys that the current import pass failed to copy",
             |import| import.progress.failed_keys,
         );
         add(
@@ -208,7 +208,7 @@ impl MetricsPage {
             };
         add_bucket_gauges(
             "replication_oldest_pending_seconds",
-            "Age of the oldest change that has not reached the bucket's destination",
+            "Age of the oldest change that has not reached the bucket's replication destination",
             |state| state.oldest_pending_seconds,
         );
         add_bucket_gauges(
@@ -328,7 +328,7 @@ impl MetricsPage {
         );
         self.add_gauge(
             "placement_groups",
-            "Placement groups",
+            "Number of placement groups",
             effective_map.groups.len() as f64,
         );
         let help = "Placement groups with all 14 disks in service";

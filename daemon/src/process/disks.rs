@@ -326,7 +326,7 @@ mod tests {
             fs::create_dir(&dir).unwrap();
             fs::write(dir.join(SUPERBLOCK_FILE_NAME), lost_dir_name).unwrap();
             move_leftovers_aside(&dir).unwrap();
-            assert!(dir.exists(), "a partly created new disk must not be moved");
+            assert!(dir.exists(), "a partly initialized disk must not be moved");
             fs::create_dir(dir.join("lost+found")).unwrap();
             move_leftovers_aside(&dir).unwrap();
             assert!(dir.exists(), "an empty file system must not be moved");

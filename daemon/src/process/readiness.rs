@@ -31,7 +31,7 @@ pub(super) enum NotReadyReason {
          idle: run `tenfour admin node return {0}` to return it to service, or stop it"
     )]
     MarkedOut(u32),
-    #[error("disk {path}: {reason}")]
+    #[error("disk {path} is not open yet: {reason}")]
     DiskOpening { path: String, reason: String },
     #[error("repair is running, {shards_left} shards left")]
     Repairing { shards_left: u64 },

@@ -158,7 +158,7 @@ impl Validate for NodeFile {
     fn validate_options(&self) -> Result<()> {
         validate_common(&self.cluster, self)?;
         self.fabric.parse::<Fabric>()?;
-        ensure!(!self.listen.is_empty(), "`listen` has no address");
+        ensure!(!self.listen.is_empty(), "`listen` must contain at least one address");
         for address in parse_fabric_addresses("listen", &self.listen)? {
             ensure!(
                 !matches!(address, HostPort::Ip(socket) if socket.ip().is_unspecified()),

@@ -66,7 +66,7 @@ async fn read_all<T: DeserializeOwned>(sockets: Vec<PathBuf>) -> Vec<(String, T)
                     .into_owned();
                 responses.push((name, response));
             }
-            Err(error) => tracing::debug!(path = %path.display(), "{error:#}"),
+            Err(error) => tracing::debug!(path = %path.display(), "failed to read from a gateway's metrics socket: {error:#}"),
         }
     }
     responses

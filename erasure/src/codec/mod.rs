@@ -189,7 +189,7 @@ pub enum CodecError {
         present: usize,
     },
     /// The index of a shard to rebuild is out of range.
-    #[error("invalid shard index {index}")]
+    #[error("cannot rebuild shard {index}: the index is out of range")]
     NoSuchShard {
         /// The invalid index.
         index: usize,

@@ -224,7 +224,7 @@ mod tests {
         }
         assert!(
             gathered_bytes <= stored_bytes(range.len()) + 2 * PACKAGE_BYTES,
-            "a package was gathered twice"
+            "a package was fetched twice"
         );
         Ok(output)
     }

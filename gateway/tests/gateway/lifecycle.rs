@@ -96,7 +96,7 @@ async fn lifecycle_rules_expire_objects_for_boto3() {
     ] {
         assert!(
             counter.load(Ordering::Relaxed) > 0,
-            "no expired {name} were counted"
+            "no expired {name} were counted in the gateway's lifecycle metrics"
         );
     }
     drop(lifecycle_task);

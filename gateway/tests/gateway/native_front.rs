@@ -687,7 +687,7 @@ async fn assert_random_remote_keys_denied(providers: &[Provider], attempt_count:
             not_denied_count, 0,
             "{provider}: at least one of {attempt_count} random remote keys gave access to the gateway's memory"
         );
-        println!("{provider}: {attempt_count} random keys, {not_denied_count} granted access");
+        println!("{provider}: {attempt_count} random remote keys, {not_denied_count} granted access");
     }
     rdma_server.wait_until_idle().await;
     rdma_server.stop().await;

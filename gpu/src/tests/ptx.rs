@@ -127,7 +127,7 @@ impl Program {
             };
             let guard = guard.map(|predicate| match predicate {
                 Operand::Register(register) => register,
-                operand => panic!("invalid guard {operand:?}"),
+                operand => panic!("the predicate {operand:?} of a PTX instruction is not a register"),
             });
             let (opcode, rest) = line.split_once([' ', '\t']).unwrap_or((line, ""));
             let operand_tokens = rest
@@ -279,7 +279,7 @@ impl Program {
                         .copy_from_slice(&stored_bytes);
                     continue;
                 }
-                unknown_opcode => panic!("unknown instruction {unknown_opcode}"),
+                unknown_opcode => panic!("the PTX interpreter does not implement the instruction {unknown_opcode}"),
             };
             let Operand::Register(destination) = operands[0] else {
                 panic!(

@@ -267,7 +267,7 @@ mod tests {
         assert_eq!(
             retention.oldest_retained_index(12_500, 0),
             1_000,
-            "a replica that has the last checkpoint needs no older entries"
+            "a replica that has reached the newest sample needs no older entries"
         );
         retention.add_size_sample(1_100, 12_500 + RETAINED_BYTES_MAX);
         retention.add_size_sample(1_200, 12_501 + RETAINED_BYTES_MAX);

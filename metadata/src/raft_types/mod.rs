@@ -153,7 +153,7 @@ impl<'de> Deserialize<'de> for Batch {
         impl Visitor<'_> for BatchVisitor {
             type Value = Batch;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("the bytes of a batch")
+                f.write_str("the bytes of a batch of metadata commands")
             }
             fn visit_bytes<E>(self, bytes: &[u8]) -> Result<Batch, E> {
                 Ok(Batch(Bytes::copy_from_slice(bytes)))

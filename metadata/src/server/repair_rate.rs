@@ -83,7 +83,7 @@ mod tests {
         let instant_at = |seconds| started + Duration::from_secs(seconds);
         rate.record_sample(instant_at(0), bytes_by_node(&[5_000_000]));
         rate.record_sample(instant_at(10), bytes_by_node(&[5_000_000, 7_000_000]));
-        assert_eq!(rate.bytes_per_second(), None, "nothing moved yet");
+        assert_eq!(rate.bytes_per_second(), None, "nothing has been repaired yet");
         rate.record_sample(instant_at(12), bytes_by_node(&[5_002_000, 7_000_000]));
         assert_eq!(rate.bytes_per_second(), None, "the window is too short");
         rate.record_sample(instant_at(14), bytes_by_node(&[5_002_000, 7_002_000]));

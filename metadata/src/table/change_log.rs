@@ -488,7 +488,7 @@ mod tests {
             assert_eq!(
                 keys,
                 key_set(&["a", "c"]).filter(|_| is_covered),
-                "with the tables at entry {applied_index}"
+                "wrong changed keys after a restart with entry {applied_index} as the last one applied"
             );
             assert_eq!(
                 keys_since(&log, applied_index, applied_index + 1),

@@ -322,7 +322,7 @@ fn hole_in_unsynced_journal_loses_only_commits_since_checkpoint() {
             .unwrap()
             .unwrap();
         let last_applied = u64::from_be_bytes(last_applied.try_into().unwrap());
-        assert!((40..60).contains(&last_applied), "{last_applied}");
+        assert!((40..60).contains(&last_applied), "recovered to commit {last_applied}, but expected one of commits 40 to 59");
         assert!(
             reopened_store
                 .read(|table| Ok(snapshot_bytes(table)))
@@ -569,7 +569,7 @@ fn damaged_table_file_list_does_not_cause_table_files_to_be_deleted() {
         let result = FjallStore::open(dir.path()).map(drop);
         assert!(
             matches!(result, Err(TableError::Damaged(_))),
-            "{offset}: {result:?}"
+            "manifest corruption at offset {offset} was not reported as damage: {result:?}"
         );
         assert_eq!(table_count(), original_table_count);
     }

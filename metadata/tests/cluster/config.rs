@@ -118,7 +118,7 @@ async fn returning_replica_catches_up_and_unchanged_config_entries_are_not_resen
             &old_config.identities.documents["m/7"],
             &new_config.identities.documents["m/7"]
         ),
-        "an unchanged entry was sent again"
+        "an unchanged IAM document was sent to the client again"
     );
     assert!(
         new_config == cluster.connect().await.config()

@@ -51,7 +51,7 @@ async fn replica_catches_up_although_logs_are_purged_during_its_snapshot_transfe
     while !has_caught_up(&fetch_status(&writer.metadata).await, 3) {
         assert!(
             Instant::now() < deadline,
-            "replica 3 did not catch up, because it keeps needing new snapshots"
+            "replica 3 did not catch up in time; the log purges may keep forcing new snapshots"
         );
         let started_count = *cluster.snapshot_gate.started_count.borrow();
         if started_count > *cluster.snapshot_gate.allowed_count.borrow() {

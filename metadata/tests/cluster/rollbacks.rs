@@ -53,7 +53,7 @@ async fn assert_nothing_lost(cluster: &Cluster, writer: &ObjectWriter) {
         assert_eq!(
             server.wait_for_fatal_error().now_or_never(),
             None,
-            "replica {id}"
+            "replica {id} reported a fatal error"
         );
     }
 }

@@ -460,7 +460,7 @@ async fn cluster_time_follows_majority_of_node_clocks_once_a_bucket_needs_it() {
         while query_cluster_time_ms(group).await == 0 {
             assert!(
                 Instant::now() < deadline,
-                "the cluster time was not committed"
+                "timed out waiting for a metadata group to commit the cluster time"
             );
             send_heartbeats().await;
         }
@@ -782,7 +782,7 @@ async fn client_connections_use_tcp_keepalive() {
         if !timer_codes.is_empty() && !timer_codes.contains(&"00") {
             return;
         }
-        assert!(Instant::now() < deadline, "{timer_codes:?}");
+        assert!(Instant::now() < deadline, "some connection has no keepalive timer; timer codes: {timer_codes:?}");
         // A newly accepted connection has no timer yet.
         tokio::time::sleep(Duration::from_millis(20)).await;
     }

@@ -191,7 +191,7 @@ async fn split_under_load_loses_and_duplicates_nothing() {
     let written_keys = write_load.stop().await;
     list_task.await.unwrap();
     assert_eq!(list_keys(&writer).await, written_keys);
-    assert!(written_keys.len() > 100, "{}", written_keys.len());
+    assert!(written_keys.len() > 100, "only {} keys were written during the splits", written_keys.len());
 
     // All data survives a full restart, including groups that are not in the configuration file.
     cluster.stop_all().await;

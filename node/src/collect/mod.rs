@@ -117,7 +117,7 @@ enum GcError {
     MetadataChanged,
     #[error("disk error: {0}")]
     Disk(#[from] ShardError),
-    #[error("failed to access the disk's directory: {0}")]
+    #[error("garbage collection failed to access a disk's directory: {0}")]
     Directory(#[from] std::io::Error),
     #[error("the garbage collection task for a disk panicked or was cancelled: {0}")]
     SweepTask(#[from] JoinError),

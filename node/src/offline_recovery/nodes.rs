@@ -132,7 +132,7 @@ pub(super) fn open_domain_for(
 /// Why a node's disks cannot be listed.
 #[derive(Debug, thiserror::Error)]
 enum ListDisksError {
-    #[error("none of the node's endpoints is usable from this host")]
+    #[error("this host does not support the transport of any of the node's endpoints")]
     NoUsableEndpoint,
     #[error(
         "failed to connect to {endpoint}: {error}. A node accepts recovery connections only after \

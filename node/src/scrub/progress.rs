@@ -142,7 +142,7 @@ mod tests {
         );
         assert_eq!(
             first_disk_progress.missing, 1,
-            "findings on a lost disk still count"
+            "bad shards on a lost disk still count"
         );
     }
 }

@@ -16,7 +16,7 @@ pub enum OpenError {
     )]
     Missing,
     /// Creation failed because the directory is already initialised as a disk.
-    #[error("the directory already contains disk {disk}")]
+    #[error("cannot initialise the directory as a new disk: it already contains disk {disk}")]
     Exists { disk: DiskId },
     /// Creation failed because the directory has segments but no superblock.
     #[error(
@@ -46,7 +46,7 @@ pub enum OpenError {
     InUse,
     /// The disk was written by a newer version of tenfour.
     #[error(
-        "unsupported format version {found}: this version of tenfour reads disk format versions 1 to {newest_supported}"
+        "unsupported disk format version {found}: this version of tenfour reads disk format versions 1 to {newest_supported}"
     )]
     UnsupportedVersion {
         found: u16,

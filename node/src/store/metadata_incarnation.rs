@@ -142,7 +142,7 @@ mod tests {
         ] {
             let disk = disk.after_power_cut(0, dir.path());
             disk.corrupt(FILE_NAME, |bytes| bytes[offset] ^= 1);
-            assert!(MetadataIncarnation::read(&disk).is_err(), "{offset}");
+            assert!(MetadataIncarnation::read(&disk).is_err(), "a flipped bit at offset {offset} should make the read fail");
         }
     }
 }

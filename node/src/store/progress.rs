@@ -54,7 +54,7 @@ impl Progress {
         match self.is_cancelled.load(Ordering::Relaxed) {
             true => Err(io::Error::new(
                 ErrorKind::Interrupted,
-                "the disk was closed before its segments were fully read",
+                "the segment scan was cancelled because the disk was closed",
             )),
             false => Ok(()),
         }

@@ -157,8 +157,8 @@ pub fn reachable_addresses(name: &str, addresses: Vec<IpAddr>) -> io::Result<Vec
         (Some(address), true) => Err(io::Error::new(
             io::ErrorKind::AddrNotAvailable,
             format!(
-                "{name:?} resolves to {address} on this machine, which other machines cannot \
-                 reach: map it to this machine's address in /etc/hosts, or listen on a numeric \
+                "host name {name:?} resolves to {address} on this machine, which other machines cannot \
+                 reach: map the name to this machine's address in /etc/hosts, or listen on a numeric \
                  address"
             ),
         )),

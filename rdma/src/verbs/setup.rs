@@ -110,7 +110,7 @@ pub(crate) async fn connect(
         .connect(GREETING, link.device.max_outstanding_reads)?;
     let greeting = match link.cm.next_event().await? {
         Event::Established(greeting) => greeting.ok_or(ConnectError::Setup(
-            "the peer accepted the RDMA connection, but its private data is not a valid tenfour greeting",
+            "the peer accepted the RDMA connection, but its reply is malformed or has an unsupported version; check that the peer is a tenfour server",
         ))?,
         Event::Rejected(error) => return Err(error.into()),
         _ => {

@@ -630,7 +630,7 @@ async fn caller_memory_works_as_write_source_and_read_destination(provider: Prov
         assert_eq!(
             write_result,
             Err(OperationError::LocalProtection),
-            "shm should not post from caller-owned memory"
+            "the shared-memory provider should reject a WRITE from caller-owned memory"
         );
     } else {
         write_result.unwrap();

@@ -34,13 +34,13 @@ mod verbs {
             assert_eq!(
                 count_rdma_event_fds(),
                 initial_fd_count,
-                "no channel should exist without a connection"
+                "no completion channel should be created before the first connection"
             );
             let connection_ends = fabric.connect().await;
             assert_eq!(
                 count_rdma_event_fds(),
                 initial_fd_count + 2,
-                "each end should have one channel"
+                "each end of the connection should have one completion channel"
             );
             drop((domain_keeping_device_open, connection_ends));
         })

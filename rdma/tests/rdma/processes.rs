@@ -325,7 +325,7 @@ async fn a_paused_peer_times_out(provider: Provider) {
         assert_eq!(
             pool.capacity_bytes() - pool.free_bytes(),
             1 << 20,
-            "the buffer should be quarantined while the peer may read it"
+            "the source buffer should not return to the pool while the paused peer may still read it"
         );
     }
     parent.signal_peer(rustix::process::Signal::CONT);
@@ -376,7 +376,7 @@ async fn closed_connections_leak_no_fds_or_mappings(provider: Provider) {
         count_open_files() < baseline_open_files + 100
     })
     .await;
-    eventually("the connections' control blocks are unmapped", || {
+    eventually("the connections' shared memory is unmapped", || {
         count_mappings() < 100
     })
     .await;

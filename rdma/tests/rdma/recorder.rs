@@ -49,7 +49,7 @@ impl RecordingProxy {
         let captured_bytes = self.captured_bytes.lock().unwrap();
         assert!(
             captured_bytes.len() > payload.len(),
-            "the payload should have passed through this recorder"
+            "the payload should have passed through the recording proxy"
         );
         let chunks: HashSet<&[u8]> = payload.chunks_exact(8).collect();
         // Check the first 3 bytes in a lookup table, so that most positions need no hash lookup.

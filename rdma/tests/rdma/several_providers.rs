@@ -233,7 +233,7 @@ async fn many_idle_unauthenticated_peers_do_not_block_a_valid_client() {
             .unwrap();
         let server_endpoint = listener.local_endpoint();
         let Endpoint::Tcp(address) = server_endpoint else {
-            panic!("{server_endpoint}")
+            panic!("expected a TCP endpoint, got {server_endpoint}")
         };
         let mut idle_peers = Vec::new();
         for _ in 0..300 {

@@ -78,10 +78,10 @@ impl RemoteClient {
             request = request.query(name, value);
         }
         let listing = parse_listing(&request.send().await?.text().await?, query.with_versions)
-            .ok_or_else(|| invalid_response("the listing is malformed or incomplete"))?;
+            .ok_or_else(|| invalid_response("the XML of the bucket listing is malformed or incomplete"))?;
         if !listing.continuation.is_empty() && listing.continuation == query.continuation {
             return Err(invalid_response(
-                "the listing returned the same continuation marker twice",
+                "the bucket listing makes no progress: it returned the same continuation marker twice",
             ));
         }
         Ok(listing)

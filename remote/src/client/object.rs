@@ -99,7 +99,7 @@ impl RemoteClient {
             .optional_query("versionId", version_id);
         let xml = request.send().await?.text().await?;
         if !has_complete_root(&xml, "Tagging") {
-            return Err(invalid_response("the tag set is malformed"));
+            return Err(invalid_response("the XML of the GetObjectTagging response is malformed or incomplete"));
         }
         let parse_tag = |tag| {
             ["Key", "Value"]

@@ -131,7 +131,7 @@ pub async fn clear_tombstones(metadata: &Metadata, bucket: BucketId) -> Result<(
         }
         return Ok(());
     }
-    Err(OpError::Metadata("failed to remove the import's tombstones: too many concurrent changes to buckets and users".to_owned()))
+    Err(OpError::Metadata("failed to remove the import's tombstones: the configuration of buckets and users kept changing during the removal".to_owned()))
 }
 
 impl Import {

@@ -368,7 +368,7 @@ impl SourceObject<'_> {
         let (checksums, is_verified) = expected_digests.compare(etag, computed.checksums)?;
         if !is_verified {
             let checksum = checksums.first().ok_or_else(|| {
-                ImportError::Rejected("no checksum was computed for the object".to_owned())
+                ImportError::Rejected("cannot verify the imported object: no checksum was computed for it".to_owned())
             })?;
             let response = self.request(Method::GET).send().await?;
             compare_second_read(response, checksum, pace).await?;
@@ -503,7 +503,7 @@ fn content_length(response: &Response) -> Result<u64, RemoteError> {
         .header("content-length")
         .and_then(|length| length.parse().ok());
     length.ok_or_else(|| {
-        RemoteError::InvalidResponse("the Content-Length header is missing".to_owned())
+        RemoteError::InvalidResponse("the Content-Length header is missing or invalid".to_owned())
     })
 }
 

@@ -95,7 +95,7 @@ impl Import {
         tokio::spawn(async move {
             let _permit = permit;
             if let Err(error) = import.pull(&history, state, &Pace::new(None)).await {
-                tracing::debug!(%error, "failed to import an object that was read; the job will retry");
+                tracing::debug!(%error, "failed to import an object after a client read it; the import job will retry");
             }
         });
     }

@@ -437,6 +437,6 @@ impl Transfer<'_> {
 
 fn id_conflict_failure() -> ReplicationFailure {
     ReplicationFailure::Permanent(
-        "the destination has a different version with the same id".to_owned(),
+        "the destination has a different version of the key with the same version id".to_owned(),
     )
 }

@@ -135,7 +135,7 @@ impl Upload<'_> {
                 return Err(ReplicationFailure::replica_rejected());
             }
             return Err(ReplicationFailure::Temporary(format!(
-                "the remote failed to complete a multipart upload: {code:?}"
+                "the replication destination failed to complete a multipart upload: error code {code:?}"
             )));
         }
         Ok(version_id)

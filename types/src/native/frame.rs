@@ -29,10 +29,10 @@ pub enum FrameError {
     #[error("malformed native protocol frame")]
     Malformed,
     /// A frame was replayed, reordered or dropped.
-    #[error("frame out of sequence: got {found}, expected {expected}")]
+    #[error("native protocol frame out of sequence: got {found}, expected {expected}")]
     OutOfSequence { found: u64, expected: u64 },
     /// The frame was modified in transit, or forged.
-    #[error("frame failed authentication (invalid MAC)")]
+    #[error("native protocol frame failed authentication (invalid MAC)")]
     InvalidMac,
 }
 

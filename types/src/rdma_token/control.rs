@@ -29,10 +29,10 @@ pub enum ControlError {
     #[error("the x-amz-rdma-protocol header must be hipobj-rc-v2")]
     Protocol,
     /// A header is missing.
-    #[error("missing header {0}")]
+    #[error("missing RDMA control header {0}")]
     Missing(&'static str),
     /// A header has an invalid value.
-    #[error("invalid header {0}: expected {1}")]
+    #[error("invalid RDMA control header {0}: expected {1}")]
     Malformed(&'static str, &'static str),
     /// A descriptor is invalid.
     #[error(transparent)]

@@ -275,7 +275,7 @@ impl fmt::Display for VersionRef {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
-#[error("a version id must be `null` or an id from an earlier response")]
+#[error("invalid version id: must be `null` or an id from an earlier response")]
 pub struct VersionIdError;
 
 impl FromStr for VersionRef {

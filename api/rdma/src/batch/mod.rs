@@ -37,7 +37,7 @@ impl SessionContext {
             return Err(Rejection::new("InvalidArgument", message));
         }
         if version_selector != VersionSelector::None {
-            let message = "A batch applies to current versions, and takes no version selector.";
+            let message = "A batch request cannot select a version: it always applies to the current version of each object.";
             return Err(Rejection::new("InvalidArgument", message));
         }
         let permits = &self.user_connection.request_permits;

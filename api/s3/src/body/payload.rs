@@ -685,7 +685,7 @@ mod tests {
         let joined_future = futures::future::join(drain_future, limiter.acquire());
         let (result, _permit) = timeout(Duration::from_secs(60), joined_future)
             .await
-            .expect("the idle sender was not evicted");
+            .expect("the stalled uploader was not evicted");
         assert_eq!(result.unwrap_err(), SourceError::TimedOut);
     }
 }

@@ -86,7 +86,7 @@ fn parse_descriptor(value: &HeaderValue) -> S3Result<BodyTransport> {
     let text = value.to_str().map_err(|_| {
         invalid_descriptor_error("The RDMA descriptor contains invalid characters.".to_owned())
     })?;
-    Ok(match text.parse().map_err(|error| invalid_descriptor_error(format!("The RDMA token is not valid: {error}.")))? {
+    Ok(match text.parse().map_err(|error| invalid_descriptor_error(format!("The RDMA descriptor (token) is not valid: {error}.")))? {
         Token::Rc(token) => BodyTransport::Rdma(token.into()),
         Token::Dc(descriptor) => match TokenMemory::from_dc_descriptor(&descriptor) {
             Some(memory) => BodyTransport::Rdma(memory),

@@ -142,7 +142,7 @@ impl RdmaControlRoute {
             return Err(errors::custom_rejection(
                 "NoSuchControl",
                 404,
-                "Unknown RDMA control request.",
+                "The URL path does not name an RDMA control request.",
             ));
         }
         if request.method != Method::POST {

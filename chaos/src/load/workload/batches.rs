@@ -13,7 +13,7 @@ const BATCH_KEYS_MAX: usize = 6;
 /// Each value gets one of these size limits at random. Most values are small enough to travel in
 /// the batch request; the client sends the few larger ones as separate PUTs.
 const VALUE_SIZE_LIMITS: [u64; 4] = [4 << 10, 4 << 10, 64 << 10, 512 << 10];
-const TIMEOUT_REASON: &str = "the batch timed out";
+const TIMEOUT_REASON: &str = "the batch request timed out";
 
 impl Worker {
     /// Chooses distinct random keys. Each entry of `prefixes` is (prefix, number of keys under it).

@@ -183,7 +183,7 @@ fn resolve_owner<'a>(config: &'a Config, name_or_key: Option<&str>) -> Result<(&
     let user = config
         .users
         .get(&any_access_key(config, name_or_key)?)
-        .context("no such user")?;
+        .context("the specified bucket owner is not a known user name or access key")?;
     let directory = iam_directory(config);
     let Some(owner_id) = directory.owner_id(&user.access_key) else {
         bail!(

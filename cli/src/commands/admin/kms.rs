@@ -128,7 +128,7 @@ async fn commit_keyring_changes(
     compute_changes: impl Fn(&Keyring) -> Result<DocumentChanges, KeyError> + Send,
 ) -> Result<()> {
     let result = update_keyring(&session.metadata().await?, compute_changes).await;
-    result.context("nothing was changed").map(drop)
+    result.context("failed to update the cluster's encryption keys; nothing was changed").map(drop)
 }
 
 async fn commit_key_change(

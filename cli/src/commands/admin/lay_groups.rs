@@ -44,7 +44,7 @@ pub async fn run(session: &Session, requested_count: Option<u32>) -> Result<()> 
         }
         if Instant::now() > deadline {
             bail!(
-                "these nodes have not registered: {}; start them or remove them from the \
+                "cannot create the placement groups, because these nodes have not registered: {}; start them or remove them from the \
                  configuration file, and run this again",
                 unregistered_hosts.join(", ")
             );

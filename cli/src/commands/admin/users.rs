@@ -245,7 +245,7 @@ async fn commit_identity_change(
             Err(error) => bail!("failed to change the user: {error}"),
         }
     }
-    bail!("too many concurrent changes to users, groups, roles or policies: try again")
+    bail!("failed to change the user because of too many concurrent changes to users, groups, roles or policies: try again")
 }
 
 async fn list(session: &Session) -> Result<()> {

@@ -146,7 +146,7 @@ async fn start(session: &Session, gateway: &Gateway, arguments: &StartArguments)
         .get(name)
         .and_then(|bucket| gateway.import_with_settings(bucket.id, settings));
     import
-        .with_context(|| format!("the bucket {name} was deleted"))?
+        .with_context(|| format!("cannot start the import: the bucket {name} was deleted"))?
         .start()
         .await?;
 
@@ -289,6 +289,6 @@ async fn import_settings(
     };
     tokio::select! {
         outcomes = copy_settings(source, destination, existing_settings) => Ok(outcomes?),
-        () = server.run(std::future::pending()) => bail!("the temporary S3 server stopped"),
+        () = server.run(std::future::pending()) => bail!("the temporary S3 server that applies the bucket's settings stopped unexpectedly"),
     }
 }

@@ -415,7 +415,7 @@ async fn register_host(
         }
         conflict_count += 1;
         if conflict_count == UPDATE_ATTEMPTS_MAX {
-            bail!("too many concurrent changes to users, keys or hosts: try again");
+            bail!("failed to register this host because of too many concurrent changes to users, keys or hosts: try again");
         }
     }
 }

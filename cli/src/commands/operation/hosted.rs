@@ -115,7 +115,7 @@ struct GatewayCommands(Arc<GatewayCommandContext>);
 impl std::fmt::Debug for GatewayCommands {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter
-            .debug_tuple("HostedCommands")
+            .debug_tuple("GatewayCommands")
             .field(&self.0.name)
             .finish()
     }

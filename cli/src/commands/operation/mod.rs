@@ -123,7 +123,7 @@ fn select_cluster(operation: &Operation) -> Result<ClusterRoute> {
     match endpoint.clone().or(settings.endpoint.take()) {
         Some(endpoint) => Ok(ClusterRoute::Endpoint(endpoint, settings)),
         None if has_admin_api_option => {
-            bail!("no endpoint: pass --endpoint URL, or set `endpoint_url` in the profile")
+            bail!("no gateway endpoint is configured: pass --endpoint URL, or set `endpoint_url` in the profile")
         }
         None => match cluster.resolve() {
             Ok(cluster) => Ok(ClusterRoute::Direct(cluster)),

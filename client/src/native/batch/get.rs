@@ -235,7 +235,7 @@ impl BatchReader<'_> {
     ) -> Result<Option<Vec<ItemResult>>, Failure> {
         let granted_bytes = self.free_bytes().min(GRANT_BYTES_MAX);
         let range = self.filled_bytes..self.filled_bytes + granted_bytes;
-        let lost_buffer_error = Error::Buffer("the buffer was lost with the connection");
+        let lost_buffer_error = Error::Buffer("the destination buffer could not be reclaimed after the connection to the gateway broke");
         let buffer = self.buffer.take().ok_or(lost_buffer_error)?;
         let grant = match link.core.connection.grant_write(buffer, range, GRANT_TTL) {
             Ok(grant) => grant,

@@ -253,7 +253,7 @@ mod tests {
         assert_eq!(
             series.full_backup_timeout(false),
             timeout,
-            "backups from before level 3 give the same estimate"
+            "without a listed full backup (as before feature level 3), the timeout must be the same"
         );
     }
 }

@@ -466,7 +466,7 @@ impl PageWorker<'_> {
         tracing::warn!(
             target = self.event_target,
             events = events.len(),
-            "dropping events: their notification target is no longer configured on this gateway or in any bucket"
+            "dropping events: their event target is not configured on this gateway, and no bucket has a rule for it"
         );
         self.trim_backlog(
             delivered_below,

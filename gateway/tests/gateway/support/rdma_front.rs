@@ -158,7 +158,7 @@ pub async fn retry_until(description: &str, mut attempt: impl AsyncFnMut() -> bo
     while !attempt().await {
         assert!(
             start_time.elapsed() < scaled_for_vm(Duration::from_secs(60)),
-            "no attempt in 60 s had this outcome: {description}"
+            "retried for 60 s without reaching the expected outcome: {description}"
         );
         tokio::time::sleep(Duration::from_millis(100)).await;
     }

@@ -41,7 +41,7 @@ pub enum SealError {
         "the stripe is not a metadata backup chunk, or has a format that this version does not support"
     )]
     UnknownFormat,
-    #[error("failed to decrypt the backup: it was made with another cluster key, or it is damaged")]
+    #[error("failed to decrypt the metadata backup: it was made with another cluster key, or it is damaged")]
     AuthenticationFailed,
     #[error("the metadata backup chunk is larger than a stripe")]
     TooLong,

@@ -47,7 +47,7 @@ pub enum HelloError {
         local: u16,
     },
     /// The cluster IDs differ.
-    #[error("the peer belongs to cluster {peer}, but this process belongs to {local}")]
+    #[error("the peer belongs to cluster {peer}, but this process belongs to cluster {local}")]
     Cluster {
         /// The peer's cluster.
         peer: ClusterId,

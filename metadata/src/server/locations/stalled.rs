@@ -106,7 +106,7 @@ mod tests {
         assert!(stalled_moves.record_step_and_check_abort(&move_to(4), &rejection(), abort_time));
         assert!(
             stalled_moves.record_step_and_check_abort(&move_to(4), &rejection(), abort_time),
-            "group 0 may not have committed the abort"
+            "the abort is requested again, since group 0 may not have committed it"
         );
         let aborted_move = GroupMove {
             is_cancelled: true,

@@ -560,7 +560,7 @@ fn check_bucket_and_key(
         let rejection = if was_split {
             IndexRejection::KeyMoved
         } else {
-            malformed("the key belongs to another group")
+            malformed("the object key belongs to another metadata group")
         };
         return Ok(Err(rejection));
     }

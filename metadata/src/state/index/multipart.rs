@@ -54,7 +54,7 @@ pub(super) fn put_part(
 ) -> Result<IndexReply, TableError> {
     if part.version != command_id || !(1..=PARTS_MAX).contains(&part.number) {
         return Ok(Err(malformed(
-            "invalid part number, or the part's version is not the command id",
+            "the part number is out of range, or the part's version is not the id of the command that stores it",
         )));
     }
     reject!(check_bucket_and_key(txn, bucket_and_key)?);
@@ -305,7 +305,7 @@ fn validate_listed_parts(
     }
     if listed_bytes != object_size {
         return Ok(Err(malformed(
-            "the part sizes do not add up to the object size",
+            "the sizes of the listed parts do not add up to the object size",
         )));
     }
     Ok(Ok((stored_parts.into_keys().collect(), all_parts_bytes)))

@@ -27,12 +27,12 @@ pub(super) fn put(
 ) -> Result<IndexReply, TableError> {
     let Body::Extents(extents) = &manifest.body else {
         return Ok(Err(malformed(
-            "the body of a PUT must be extents, not parts",
+            "the manifest of a PUT must list stripe extents, not multipart parts",
         )));
     };
     if manifest.version != command_id {
         return Ok(Err(malformed(
-            "the manifest's version is not the command id",
+            "the manifest's version is not the id of the command that stores it",
         )));
     }
     reject!(check_bucket_and_key(txn, bucket_and_key)?);

@@ -32,7 +32,7 @@ pub(super) fn clear(
 ) -> Result<IndexReply, TableError> {
     if epoch > txn.head.epoch {
         return Ok(Err(malformed(
-            "the command's map epoch is newer than the last one that this metadata group applied",
+            "the command's cluster map epoch is newer than the last one that this metadata group applied",
         )));
     }
     if epoch < txn.head.oldest_accepted_epoch {

@@ -295,7 +295,7 @@ fn read_u64_at(row_key: &[u8], offset: usize) -> Result<u64, TableError> {
     let bytes = row_key.get(offset..).and_then(<[u8]>::first_chunk);
     bytes
         .map(|bytes| u64::from_be_bytes(*bytes))
-        .ok_or_else(|| TableError::Corrupt("a replication row has a malformed key".into()))
+        .ok_or_else(|| TableError::Corrupt("a row of the replication queue has a truncated key".into()))
 }
 
 pub(super) fn list_tasks(

@@ -69,7 +69,7 @@ pub(super) fn validate_stripes(
             || !row.is_well_formed()
         {
             return Ok(Err(malformed(
-                "a stripe belongs to another metadata group or lease, or has an invalid size",
+                "a stripe belongs to another metadata group or gateway lease, or has an invalid size",
             )));
         }
         if referenced_stripes.insert(row.id, (row, 0)).is_some() {
@@ -94,7 +94,7 @@ pub(super) fn validate_stripes(
     }
     if extent_bytes != size {
         return Ok(Err(malformed(
-            "the extents do not add up to the object size",
+            "the extent lengths do not add up to the size of the object or part",
         )));
     }
     let mut validated_rows = Vec::with_capacity(referenced_stripes.len());
@@ -123,7 +123,7 @@ fn validate_stripe(
         )));
     };
     if live_bytes == 0 {
-        return Ok(Err(malformed("a stripe is not referenced by any extent")));
+        return Ok(Err(malformed("the command lists a stripe that none of its extents references")));
     }
     if let Some(existing_row) = existing_row {
         let matches_stored_row = existing_row.digests == submitted_row.digests

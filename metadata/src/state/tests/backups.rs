@@ -235,7 +235,7 @@ fn incremental_backups_are_kept_with_their_base_and_can_finish_during_a_full_bac
     assert_eq!(
         group_0.retained_backups(),
         [5, 6, 8],
-        "the second full backup and all later backups should be kept, so that time 45 can be restored"
+        "the second full backup and all later backups should be kept, so that the state at 45 ms can be restored"
     );
     // Whatever the retention period, at least two and at most `FULL_BACKUPS_RETAINED_MAX` full
     // backups are kept.
@@ -437,7 +437,7 @@ fn fences_resume_after_restore_unless_a_group_is_ahead_or_too_far_behind() {
     );
     assert!(
         backups(&restored_table).unwrap().last_started > 0,
-        "backup numbers should skip ahead, because this replica may not know of all started backups"
+        "backup numbers should skip ahead, because the restored tables may not list all started backups"
     );
 
     // Resuming fails in two cases: when a group is ahead of group 0, and when a group needs fences

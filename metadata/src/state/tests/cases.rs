@@ -409,7 +409,7 @@ fn commit_from_old_map_records_actual_disk_of_shards_whose_slot_moved() {
     assert_eq!(
         commit_and_get_overrides(1, 1, Vec::new()),
         [(3, 30), (9, 90)],
-        "slot 4 moved back to its old disk, so it should get no override"
+        "shard 4 was reassigned back to its old disk, so it should get no location override"
     );
     assert_eq!(
         commit_and_get_overrides(2, 2, Vec::new()),

@@ -365,7 +365,7 @@ fn commit_with_shards_on_closed_node_is_rejected() {
     };
     assert!(
         put(&mut replica, 1, old_epoch).is_ok(),
-        "the commit should succeed, with an override for its shard on node 5"
+        "the commit should succeed, and record that one of its shards is on node 5"
     );
     group_0.run(close_command).unwrap();
     group_0.deliver_pending_fences(GROUP, &mut replica);

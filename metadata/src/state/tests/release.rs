@@ -122,7 +122,7 @@ fn freeing_data_is_bounded_per_command_and_keeps_up_despite_rare_watermarks() {
     }
     assert!(
         replica.row_count(Space::ReleaseQueue) <= 1003,
-        "{}",
+        "the release queue holds {} items",
         replica.row_count(Space::ReleaseQueue)
     );
 }
@@ -322,7 +322,7 @@ fn partly_released_multipart_object_is_unreadable() {
     replica.publish_watermark(2, 0, log_index).unwrap();
     assert!(
         (1..400).contains(&replica.row_count(Space::Parts)),
-        "{}",
+        "only some of the 400 parts should be freed; {} remain",
         replica.row_count(Space::Parts)
     );
     assert_eq!(replica.readable_bytes("k", id(1, 500)), None);

@@ -198,7 +198,7 @@ fn usage_is_backfilled_during_concurrent_changes() {
     }
     assert!(
         iterations_during_backfill > 9,
-        "{iterations_during_backfill}"
+        "only {iterations_during_backfill} iterations overlapped the backfill"
     );
     replica.count_usage(u32::MAX);
     assert!(

@@ -362,7 +362,7 @@ mod tests {
         }
         assert!(
             segments.bytes() <= 7 * SEGMENT_BYTES,
-            "{}",
+            "the archive uses {} bytes",
             segments.bytes()
         );
         assert!(archives[0].covers(0) && !archives[1].covers(0));

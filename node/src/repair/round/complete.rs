@@ -228,7 +228,7 @@ mod tests {
         };
         assert!(
             is_deferred(9, 0) && is_deferred(9, 1) && is_deferred(8, 2) && is_deferred(8, 3),
-            "the slot should stay deferred while the number of blocking stripes decreases"
+            "the slot should stay deferred while the number of weakened stripes decreases"
         );
         assert!(
             !is_deferred(8, 5) && !is_deferred(9, 6),

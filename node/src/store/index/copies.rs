@@ -155,7 +155,7 @@ mod tests {
                         .copies
                         .iter()
                         .any(|copy| copy.key == make_key(counter)),
-                    "{counter}"
+                    "the page should list the shard with stripe counter {counter}"
                 );
             });
         }

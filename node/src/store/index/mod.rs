@@ -464,7 +464,7 @@ fn discard_index_dir(dir: &Path) -> io::Result<()> {
         return Ok(());
     }
     let discard_path = unused_path
-        .ok_or_else(|| io::Error::other("cannot discard the index: too many earlier `.damaged-N` index directories could not be removed"))?;
+        .ok_or_else(|| io::Error::other("cannot discard the disk's shard index: too many earlier `.damaged-N` index directories could not be removed"))?;
     fs::rename(dir, &discard_path)?;
     if let Err(error) = remove_dir_if_exists(&discard_path) {
         tracing::info!(

@@ -477,7 +477,7 @@ fn damaged_copy_is_rebuilt_in_place() {
             };
             store.verify_async(key).await
         };
-        assert!(verify_shard().await.is_err(), "the copy should be corrupt");
+        assert!(verify_shard().await.is_err(), "the corrupted shard should fail verification");
         assert!(
             store
                 .damaged_keys()
@@ -558,7 +558,7 @@ fn shard_is_rebuilt_despite_undetected_corruption_in_a_source() {
         {
             assert!(
                 started_at.elapsed() < REPAIR_TIMEOUT,
-                "no corrupt copy was found"
+                "repair did not find and rebuild any corrupt source shard"
             );
             tokio::time::sleep(Duration::from_millis(10)).await;
         }

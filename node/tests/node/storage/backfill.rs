@@ -124,7 +124,7 @@ fn disk_accepts_writes_and_never_reports_not_found_during_index_rebuild() {
     assert_eq!(
         delete_shards(&disk_store, [1000].into_iter()),
         overloaded_result,
-        "a delete should be rejected during the rebuild, since an unindexed copy could reappear"
+        "a delete should be rejected during the rebuild, since an unindexed record of the shard could bring it back"
     );
     assert!(
         disk_store.copies(None, 10).is_err()

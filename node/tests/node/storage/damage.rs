@@ -384,7 +384,7 @@ fn one_unreadable_header_quarantines_its_segment_but_many_prevent_opening() {
             .unwrap();
         assert!(
             error.is_data_loss(),
-            "the error must count as a disk loss: {error}"
+            "the error must be classified as data loss: {error}"
         );
     }
     // Simulate a transient fault: in one segment, the first read of each header copy fails, and the
@@ -432,7 +432,7 @@ fn one_unreadable_copy_is_queued_for_repair_but_many_poison_the_disk() {
     assert_eq!(damaged_keys, [key(0, SMALL_BYTES), key(1, SMALL_BYTES)]);
     assert!(
         !disk_store.is_poisoned(),
-        "a few unreadable copies must not poison the disk"
+        "a few unreadable shards must not poison the disk"
     );
 
     // A successful verification clears a shard's damage mark, and so does storing the shard again.
@@ -455,7 +455,7 @@ fn one_unreadable_copy_is_queued_for_repair_but_many_poison_the_disk() {
     assert_eq!(verify(&disk_store, 8, SMALL_BYTES), Err(ShardError::DiskIo));
     assert!(
         disk_store.is_poisoned(),
-        "nine unreadable copies must poison the disk"
+        "nine unreadable shards must poison the disk"
     );
     assert_eq!(
         disk_store.poison_reason(),
@@ -497,7 +497,7 @@ fn damage_list_includes_missing_shards_and_excludes_unreferenced_ones() {
     assert_eq!(
         store(&disk_store, 1, SMALL_BYTES),
         Ok(()),
-        "the new write must not be deduplicated against the damaged copy"
+        "the write must not be skipped as a duplicate of the damaged record"
     );
     assert_eq!(verify(&disk_store, 1, SMALL_BYTES), Ok(()));
 }
@@ -528,7 +528,7 @@ fn writes_are_not_deduplicated_when_damage_list_overflows() {
     assert_eq!(
         verify(&disk_store, 1, SMALL_BYTES),
         Ok(()),
-        "the rebuilt copy must be stored"
+        "the second write must replace the damaged record"
     );
 }
 

@@ -141,7 +141,7 @@ fn failed_flush_acknowledges_nothing_and_poisons_permanently() {
     assert_eq!(
         verify(&disk_store, 1, SMALL_BYTES),
         Err(ShardError::DiskOutOfService),
-        "a copy on a poisoned disk must not count as verified"
+        "a shard on a poisoned disk must not count as verified"
     );
     assert_eq!(
         delete(&disk_store, vec![key(1, SMALL_BYTES)]),

@@ -319,7 +319,7 @@ fn compaction_of_large_records_terminates_and_frees_full_disk() {
     }
     assert!(
         pair_count >= 9,
-        "expected one pair per segment, except the spare: {pair_count}"
+        "expected one pair of shards in each segment that is not reserved, but stored {pair_count} pairs"
     );
     delete_all(&disk_store, 1000..1000 + pair_count, small_bytes);
     // A segment has space for only about two large records, so compaction cannot remove all dead

@@ -101,7 +101,7 @@ pub(super) struct RawQueuePair {
 /// Why libmlx5 cannot be used for a device.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(super) enum Mlx5Error {
-    #[error("failed to load {}", LIBRARY_NAME.to_string_lossy())]
+    #[error("failed to load {}, which dynamically connected (DC) RDMA transfers require", LIBRARY_NAME.to_string_lossy())]
     NoLibrary,
     #[error("{} is too old: missing symbol {}", LIBRARY_NAME.to_string_lossy(), .0)]
     MissingSymbol(String),

@@ -86,7 +86,7 @@ impl AccessLogBuffer {
                     tracing::info!(
                         source = %stream.source_bucket,
                         %error,
-                        "failed to deliver a bucket access log; will retry"
+                        "failed to write access log lines to the target bucket; will retry"
                     );
                     self.append(stream, &lines);
                 }

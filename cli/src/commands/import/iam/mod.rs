@@ -74,7 +74,7 @@ pub async fn run(session: &Session, arguments: IamArguments) -> Result<()> {
             return print_report(session, items, arguments.dry_run);
         }
     }
-    bail!("too many concurrent changes to users, groups or policies: run the import again")
+    bail!("the import is incomplete because of too many concurrent changes to users, groups or policies: run the import again")
 }
 
 /// Merges consecutive steps into batches. If several steps of a batch write the same document, only

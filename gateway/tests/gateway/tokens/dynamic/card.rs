@@ -61,7 +61,7 @@ async fn wait_until_idle(server: &ModelServer) {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     panic!(
-        "{} bytes were not released",
+        "the gateway did not release its RDMA sessions and buffers within 30 s; {} bytes are still in use",
         server.token_service.used_bytes()
     );
 }
